@@ -35,6 +35,7 @@ mod console;
 mod console_api;
 mod csv_import;
 mod ctl_command;
+mod ctl_folder;
 mod ctl_output;
 mod ctl_times;
 mod data_folder;

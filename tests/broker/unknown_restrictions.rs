@@ -32,7 +32,7 @@ const FREE_OBJECTS: [&str; 3] = ["authClaims", "clientTypeClaims", "clientConfig
 /// The operations with a body that let nobody in, and give nobody more rights.
 const OTHER_OPERATIONS: &str = "access-check affected-clients app/shared/subs auth/login \
     auth/oidc/begin auth/oidc/finish auth/token backup backup/check blockedClient history \
-    integration/check integration/{id}/rewind log-level mqtt/auth/provider/database/test \
+    dry-run integration/check integration/{id}/rewind log-level mqtt/auth/provider/database/test \
     mqtt/auth/provider/http/check mqtt/publish problems/silences problems/webhook rewrite-change \
     rewrite-preview rules/{kind} schema-bindings schemas subscription subscription/change \
     tenants/{name}";

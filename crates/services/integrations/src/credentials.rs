@@ -1,6 +1,8 @@
 //! Reads the credentials of a target, and hides the secrets in an integration's configuration. The
 //! settings have the same names as in the MQTT broker TBMQ.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
@@ -152,6 +154,21 @@ pub(crate) fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let words = ["auth", "cookie", "key", "secret", "token", "password"];
     words.iter().any(|word| name.contains(word))
+}
+
+/// The passwords and keys that are not empty, by their JSON pointers.
+pub fn secrets(configuration: &Value) -> BTreeMap<String, Value> {
+    let mut found = BTreeMap::new();
+    for path in OBJECTS_WITH_SECRETS {
+        let settings = configuration.pointer(path).and_then(Value::as_object);
+        for (name, value) in settings.into_iter().flatten() {
+            if is_secret(name) && !value.is_null() && value != "" {
+                let name = name.replace('~', "~0").replace('/', "~1");
+                found.insert(format!("{path}/{name}"), value.clone());
+            }
+        }
+    }
+    found
 }
 
 /// Replaces passwords and keys with `null`, because they must never be shown.

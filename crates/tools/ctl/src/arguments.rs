@@ -9,6 +9,7 @@ use super::access::AccessArgs;
 use super::client::{ConnectionArgs, GLOBAL};
 use super::delayed::DelayedCommand;
 use super::explain::ExplainArgs;
+use super::folder::FolderCommand;
 use super::history::HistoryCommand;
 use super::messages::MessagesArgs;
 use super::paging::LimitArgs;
@@ -109,6 +110,8 @@ pub(crate) enum CtlCommand {
     /// Manage message rules: rewrites, sender properties, streams and subscriptions at connect.
     #[command(subcommand)]
     Rules(RulesCommand),
+    #[command(flatten)]
+    Folder(FolderCommand),
     /// Show whether a client may use a topic, and which rule applies.
     Access(AccessArgs),
     /// Show the settings of the broker and where their values come from.

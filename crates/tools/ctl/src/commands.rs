@@ -84,6 +84,7 @@ pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> R
         CtlCommand::Certificates => certificates(client, output),
         CtlCommand::Integrations(command) => integrations(client, command, output),
         CtlCommand::Rules(command) => rules(client, command, output),
+        CtlCommand::Folder(command) => super::folder::run(client, command, output),
         CtlCommand::Access(args) => access(client, &args, output),
         CtlCommand::Settings(args) => settings(client, &args, output),
         CtlCommand::LogLevel { level } => log_level(client, level, output),

@@ -9,6 +9,8 @@ pub enum CtlError {
     NotAllowed(String),
     #[error("{0}")]
     Other(String),
+    #[error("the folder differs from the broker")]
+    Differs,
     /// The reader of a stream, such as `head`, has all that it wants.
     #[error("the output is closed")]
     OutputClosed,
@@ -21,6 +23,7 @@ impl CtlError {
             CtlError::Other(_) => 1,
             CtlError::NotFound(_) => 3,
             CtlError::NotAllowed(_) => 4,
+            CtlError::Differs => 5,
         }
     }
 }

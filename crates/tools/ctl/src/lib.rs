@@ -15,6 +15,7 @@ mod context;
 mod delayed;
 mod error;
 mod explain;
+mod folder;
 mod history;
 mod https;
 mod import;
@@ -53,8 +54,8 @@ use context::Contexts;
 use output::Output;
 
 /// Runs one command. Exit codes: 0 for success, 1 for an error, 3 if something does not exist, 4 if
-/// the user is not logged in or lacks permission. Clap has already exited with 2 if the arguments
-/// are invalid.
+/// the user is not logged in or lacks permission, 5 if `diff` finds a difference. Clap has already
+/// exited with 2 if the arguments are invalid.
 pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let error = match execute(args, &output) {

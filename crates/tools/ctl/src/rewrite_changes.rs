@@ -85,7 +85,7 @@ fn entries(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn describe(report: &Value, verb: &str) -> Vec<String> {
+pub(crate) fn describe(report: &Value, verb: &str) -> Vec<String> {
     let rest = |list: &str| {
         let more = report[format!("{list}Count")].as_u64()?;
         let more = more.saturating_sub(entries(&report[list]).len() as u64);

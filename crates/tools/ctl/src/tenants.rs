@@ -219,16 +219,21 @@ pub(crate) fn tenants(
         TenantsCommand::Delete { name, dry_run, yes } => {
             let contents = client.get(&path(&name, "/contents"), &[])?;
             output.value(&contents, |output| {
-                output.line(&format!("deleting {name} removes its usage records, and:"))?;
-                let lines = CONTENTS.map(|(field, what)| format!("  {what}: {}", contents[field]));
-                lines.iter().try_for_each(|line| output.line(line))?;
-                let Some(names) = contents["integrations"].as_array() else { return Ok(()) };
-                let names = Vec::from_iter(names.iter().map(text)).join(", ");
-                output.line(&format!("these integrations stay, and name its topics: {names}"))
+                describe_contents(&name, &contents).iter().try_for_each(|line| output.line(line))
             })?;
             if dry_run { Ok(()) } else { delete(client, &name, yes, output) }
         }
     }
+}
+
+pub(crate) fn describe_contents(name: &str, contents: &Value) -> Vec<String> {
+    let mut lines = vec![format!("deleting {name} removes its usage records, and:")];
+    lines.extend(CONTENTS.map(|(field, what)| format!("  {what}: {}", contents[field])));
+    if let Some(names) = contents["integrations"].as_array() {
+        let names = Vec::from_iter(names.iter().map(text)).join(", ");
+        lines.push(format!("these integrations stay, and name its topics: {names}"));
+    }
+    lines
 }
 
 /// What `status` shows to a tenant's administrator.

@@ -1,6 +1,7 @@
 //! Creates, changes and deletes credentials: one by one, by an import, or from the credentials file.
 //! When a change is reported as complete, it is stored durably and applies to existing connections.
 
+mod dry_run;
 pub(crate) mod file;
 pub(crate) mod file_sync;
 pub(crate) mod import;
@@ -127,6 +128,16 @@ impl CredentialEditor {
         old: Option<&Credential>,
         draft: CredentialDraft,
     ) -> Result<Credential, ManageError> {
+        let credential = self.valid_credential(old, draft).await?;
+        self.check_conflicts(&credential)?;
+        Ok(credential)
+    }
+
+    async fn valid_credential(
+        &self,
+        old: Option<&Credential>,
+        draft: CredentialDraft,
+    ) -> Result<Credential, ManageError> {
         if draft.tenant().is_some() && old.is_some_and(|old| old.tenant() != draft.tenant()) {
             return Err(ManageError::Invalid("the tenant of a credential cannot change".into()));
         }
@@ -165,9 +176,7 @@ impl CredentialEditor {
         } else {
             check()
         };
-        let credential = checked.map_err(ManageError::Invalid)?;
-        self.check_conflicts(&credential)?;
-        Ok(credential)
+        checked.map_err(ManageError::Invalid)
     }
 
     /// Fails if another credential has the same key or name, or if this one would exceed the limit

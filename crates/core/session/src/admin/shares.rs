@@ -150,6 +150,14 @@ impl Shares {
     pub async fn save(&self, draft: ShareDraft) -> Result<Arc<SharedSubscription>, ShareError> {
         let shares = self.subscriptions.shared();
         let _guard = shares.lock_writes().await;
+        let share = self.check_save(&draft)?;
+        self.tables.put_durably(share.row()).await.ok_or(ShareError::Storage)?;
+        shares.get(&share.id).ok_or(ShareError::Storage)
+    }
+
+    /// Returns the share that [`Self::save`] would store.
+    pub fn check_save(&self, draft: &ShareDraft) -> Result<SharedSubscription, ShareError> {
+        let shares = self.subscriptions.shared();
         let mut share = draft.validate()?;
         let existing = shares.get(&share.id);
         if let Some(id) = draft.id.as_deref().filter(|id| !id.is_empty()) {
@@ -172,15 +180,21 @@ impl Shares {
             );
             return Err(ShareError::Conflict(text));
         }
-        self.tables.put_durably(share.row()).await.ok_or(ShareError::Storage)?;
-        shares.get(&share.id).ok_or(ShareError::Storage)
+        Ok(share)
     }
 
     /// Deletes a share. Fails if any group that it applies to has members.
     pub async fn delete(&self, id: &str) -> Result<(), ShareError> {
         let shares = self.subscriptions.shared();
         let _guard = shares.lock_writes().await;
-        let share = shares.get(id).ok_or(ShareError::NotFound)?;
+        self.check_delete(id)?;
+        let deletion = SharedSubscription::tombstone(id);
+        self.tables.put_durably(deletion).await.ok_or(ShareError::Storage)?;
+        Ok(())
+    }
+
+    pub fn check_delete(&self, id: &str) -> Result<(), ShareError> {
+        let share = self.get(id).ok_or(ShareError::NotFound)?;
         let groups = self.subscriptions.groups();
         let members: usize = groups
             .iter()
@@ -193,8 +207,6 @@ impl Shares {
             );
             return Err(ShareError::Conflict(text));
         }
-        let deletion = SharedSubscription::tombstone(id);
-        self.tables.put_durably(deletion).await.ok_or(ShareError::Storage)?;
         Ok(())
     }
 

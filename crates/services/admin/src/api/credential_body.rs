@@ -39,6 +39,9 @@ pub(super) struct CredentialBody {
     #[schema(value_type = Option<String>, nullable = false)]
     #[serde(default)]
     tenant: Field<String>,
+    /// With `tenant`: a new credential gets `needsNamedTenant`, even if it would not need it.
+    #[serde(default)]
+    named_only: bool,
     /// `MQTT_BASIC`, `SCRAM` or `X_509`.
     #[serde(default = "default_credentials_type")]
     credentials_type: String,
@@ -75,6 +78,9 @@ pub(super) struct CredentialBody {
     #[schema(value_type = Option<bool>)]
     #[serde(default, rename = "needsNamedTenant")]
     _needs_named_tenant: IgnoredAny,
+    #[schema(value_type = Option<bool>)]
+    #[serde(default, rename = "selfService")]
+    _self_service: IgnoredAny,
 }
 
 fn default_credentials_type() -> String {
@@ -130,9 +136,14 @@ impl CredentialBody {
             _ => return Err("credentialsType must be MQTT_BASIC, SCRAM or X_509".into()),
         };
         let (value, password) = parsed.map_err(|error| format!("credentialsValue: {error}"))?;
-        let Self { id, name, client_type, realm, tenant, .. } = self;
+        let Self { id, name, client_type, realm, tenant, named_only, .. } = self;
         let realm = realm.not_null("realm")?;
-        let tenancy = tenant.not_empty("tenant")?.map(Tenancy::by_operator);
+        let tenancy =
+            |tenant| Tenancy { is_name_taken: named_only, ..Tenancy::by_operator(tenant) };
+        let tenancy = tenant.not_empty("tenant")?.map(tenancy);
+        if named_only && tenancy.is_none() {
+            return Err("only the credential of a tenant can need a named tenant".into());
+        }
         Ok(CredentialDraft { id, name, client_type, realm, tenancy, value, password })
     }
 

@@ -9,7 +9,7 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_security::{
-    ClientType, Credential, CredentialKey, CredentialValue, OpenAccess, Tenancy,
+    ClientType, Credential, CredentialDraft, CredentialKey, CredentialValue, OpenAccess, Tenancy,
 };
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -52,6 +52,10 @@ pub(super) struct CredentialView {
     /// user name (`acme:alice`) names the tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     needs_named_tenant: Option<bool>,
+    /// The tenant, and not the operator, has created it. Omitted if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    self_service: bool,
     credentials_type: &'static str,
     /// What identifies the client: `username|…`, `client_id|…`, `mixed|…|…` (both), `scram|…` or
     /// `ssl|…` (the common name of a certificate).
@@ -144,6 +148,7 @@ impl CredentialView {
             realm: Some(credential.realm.clone()).filter(|realm| !realm.is_empty()),
             tenant: credential.tenant().map(str::to_owned),
             needs_named_tenant: credential.tenant().map(|_| credential.needs_named_tenant()),
+            self_service: credential.tenancy.as_ref().is_some_and(|it| it.is_self_service),
             credentials_type: credentials_type(credential),
             credentials_id: credentials_id(&credential.key()),
             has_password,
@@ -194,6 +199,17 @@ fn find(api: &Api, scope: &Scope, id: &str) -> Result<Arc<Credential>, ApiError>
     found.ok_or_else(|| ApiError::not_found("credential"))
 }
 
+pub(super) fn draft(api: &Api, scope: &Scope, body: &Value) -> Result<CredentialDraft, ApiError> {
+    let mut draft = CredentialBody::parse(body).map_err(ApiError::invalid)?;
+    let is_name_taken = draft.tenancy.as_ref().is_some_and(|it| it.is_name_taken);
+    draft.tenancy = tenancy(scope, draft.tenancy.as_ref().map(|it| it.tenant.as_str()))?
+        .map(|tenancy| Tenancy { is_name_taken, ..tenancy });
+    if let Some(id) = &draft.id {
+        find(api, scope, id)?;
+    }
+    Ok(draft)
+}
+
 fn visible(api: &Api, tenant: Option<&str>) -> Vec<Arc<Credential>> {
     if tenant.is_some() {
         api.security.credentials.all_of(tenant)
@@ -225,12 +241,7 @@ async fn save(
     if dialect == Dialect::Tbmq {
         tbmq::read_credential(&mut body).map_err(ApiError::invalid)?;
     }
-    let mut draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
-    draft.tenancy = tenancy(&scope, draft.tenancy.as_ref().map(|it| it.tenant.as_str()))?;
-    if let Some(id) = &draft.id {
-        find(&api, &scope, id)?;
-    }
-    let saved = api.security.credential_editor.save(address, draft).await?;
+    let saved = api.security.credential_editor.save(address, draft(&api, &scope, &body)?).await?;
     administrator.log_change("credential saved", &audit_name(&saved));
     Ok(Json(CredentialView::new(&api, &saved, dialect)))
 }

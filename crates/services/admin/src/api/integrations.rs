@@ -51,7 +51,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 /// An integration in a request.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
-struct IntegrationBody {
+pub(super) struct IntegrationBody {
     /// The integration to change. Omit it to create a new one.
     id: Option<String>,
     name: String,
@@ -70,7 +70,7 @@ struct IntegrationBody {
 }
 
 impl IntegrationBody {
-    fn into_draft(self, api: &Api, dialect: Dialect) -> Draft {
+    pub(super) fn into_draft(self, api: &Api, dialect: Dialect) -> Draft {
         let mut draft = Draft {
             id: self.id,
             name: self.name,
@@ -120,6 +120,10 @@ struct IntegrationView {
     configuration: Value,
     #[schema(value_type = Option<Object>)]
     additional_info: Value,
+    /// JSON pointers into `configuration`, to the passwords and keys that are set. Omitted if empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    hidden: Vec<String>,
     /// Null: the integration has not started yet.
     status: Option<StatusBody>,
     /// The number of stored messages that the target has rejected.
@@ -281,6 +285,7 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     IntegrationView {
         status: own_status.or_else(reported_by_other_node),
         dead_letters: integrations.dead_letters().count(&integration.id),
+        hidden: integrations.secret_pointers(&integration.id),
         id: integration.id,
         created_time: integration.created_time,
         name: integration.name,

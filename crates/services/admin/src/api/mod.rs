@@ -32,6 +32,7 @@ mod database_test;
 mod decoding;
 mod delayed_messages;
 mod dropped_messages;
+mod dry_run;
 mod explain;
 mod filters;
 mod grant_body;

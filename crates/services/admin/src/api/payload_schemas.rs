@@ -39,18 +39,18 @@ struct SchemaSummary {
 
 #[derive(Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct SchemaSource {
-    name: String,
+pub(super) struct SchemaSource {
+    pub(super) name: String,
     /// The text of each `.proto` file, by its name. Up to 64 files. Above 256 KiB in all, they are
     /// stored without comments and indentation, and must then fit that size.
-    files: BTreeMap<String, String>,
+    pub(super) files: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct SchemaBinding {
+pub(super) struct SchemaBinding {
     /// If several filters match a topic, the most specific one applies.
-    topic_filter: String,
+    pub(super) topic_filter: String,
     schema: String,
     /// With its package, such as `plant.Reading`.
     message_type: String,

@@ -16,7 +16,7 @@ use super::{
     access_check, affected_clients, api_keys, audit_log, auth, authentication_providers, backup,
     blocked_clients, certificates, client_details, client_queue, client_subscriptions,
     client_trace, clients, credential_import, credentials, database_test, delayed_messages,
-    dropped_messages, explain, filters, history, history_setting, integrations, license, log_level,
+    dropped_messages, dry_run, explain, filters, history, history_setting, integrations, license, log_level,
     message_rules, message_search, message_series, messages, nodes, oidc, openapi, overview,
     partitions, payload_schemas, problems, provider_configuration, retained, settings, shares,
     slow_subscribers, slowed_publishers, storage, subscriptions, tbmq, tenant_usage, tenants,
@@ -136,6 +136,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(payload_schemas::routes())
         .merge(tenants::routes())
         .merge(tenant_usage::routes())
+        .merge(dry_run::routes())
         .merge(tbmq::routes())
 }
 

@@ -181,7 +181,7 @@ fn optional_string(fields: &JsonObject, name: &str) -> Result<Option<String>, Ap
     }
 }
 
-fn parse_draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
+pub(super) fn parse_draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
     let required = |name: &str| {
         optional_string(fields, name)?
             .ok_or_else(|| ApiError::invalid(format!("{name} is required")))

@@ -37,7 +37,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct NewTenant {
+pub(super) struct NewTenant {
     /// Also the first level of its topics, as clients outside the tenant see them.
     #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")]
     name: String,
@@ -51,7 +51,7 @@ struct NewTenant {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct TenantChange {
+pub(super) struct TenantChange {
     #[schema(value_type = TenantQuotas)]
     quotas: Quotas,
 }
@@ -147,7 +147,7 @@ fn find(api: &Api, name: &str) -> Result<Arc<Tenant>, ApiError> {
 }
 
 /// Such a node would neither protect a tenant's client IDs nor take part in a deletion.
-fn refuse_earlier_release(api: &Api) -> Result<(), ApiError> {
+pub(super) fn refuse_earlier_release(api: &Api) -> Result<(), ApiError> {
     api.sessions.integrations().node_of_earlier_release().map_or(Ok(()), |node| {
         Err(conflict(format!("node {node} runs a release without tenants: upgrade it first")))
     })
@@ -196,14 +196,28 @@ async fn list(
 async fn create(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
-    GrantBody(NewTenant { name, quotas, adopt_retained }, _): GrantBody<NewTenant>,
+    GrantBody(body, _): GrantBody<NewTenant>,
 ) -> Result<Json<TenantView>, ApiError> {
+    let quotas = body.quotas;
+    let (name, has_messages) = check_new(&api, body).await?;
+    let tenant = api.security.tenants().create(name, quotas).await?;
+    let action =
+        if has_messages { "tenant created with existing messages" } else { "tenant created" };
+    administrator.log_change(action, &with_quotas(tenant.name().as_str(), quotas));
+    Ok(Json(TenantView::of(&api, &tenant)))
+}
+
+/// Returns the name, and whether the tenant would adopt messages.
+pub(super) async fn check_new(
+    api: &Arc<Api>,
+    NewTenant { name, adopt_retained, .. }: NewTenant,
+) -> Result<(TenantName, bool), ApiError> {
     let name = TenantName::new(&name).map_err(|error| ApiError::invalid(error.to_string()))?;
     api.security.tenants().check_new(&name)?;
-    refuse_earlier_release(&api)?;
+    refuse_earlier_release(api)?;
     let mount = Mount::tenant(&name);
     let TenantContents { sessions, retained_messages, delayed_messages, .. } =
-        TenantContents::under(&api, mount.clone()).await?;
+        TenantContents::under(api, mount.clone()).await?;
     if sessions > 0 {
         return Err(conflict(format!(
             "there are sessions whose client IDs start with {}: remove them, or choose another name",
@@ -216,7 +230,7 @@ async fn create(
         (false, true) => Some(format!(
             "they have {retained_messages} retained and {delayed_messages} delayed messages"
         )),
-        (false, false) => outside_use(&api, &mount).await?,
+        (false, false) => outside_use(api, &mount).await?,
     };
     if let Some(reason) = in_use {
         return Err(conflict(format!(
@@ -225,11 +239,7 @@ async fn create(
             mount.topic_prefix()
         )));
     }
-    let tenant = api.security.tenants().create(name, quotas).await?;
-    let action =
-        if has_messages { "tenant created with existing messages" } else { "tenant created" };
-    administrator.log_change(action, &with_quotas(tenant.name().as_str(), quotas));
-    Ok(Json(TenantView::of(&api, &tenant)))
+    Ok((name, has_messages))
 }
 
 /// Describes a client or integration that uses the topics of a future tenant. A filter that begins

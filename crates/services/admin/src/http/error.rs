@@ -54,6 +54,14 @@ impl ApiError {
         Self { status, ..self }
     }
 
+    /// Returns the message if the request is at fault, and otherwise the whole error.
+    pub(crate) fn into_mistake(self) -> Result<String, Self> {
+        if self.status.is_client_error() && self.status != StatusCode::FORBIDDEN {
+            return Ok(self.message);
+        }
+        Err(self)
+    }
+
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }

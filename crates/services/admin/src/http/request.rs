@@ -20,9 +20,10 @@ const LARGE_BODY_BYTES: usize = 1024 * KB;
 /// The same for settings with certificates. A system's CA file fits, and so does the stored row
 /// into a Kafka record.
 const CERTIFICATES_BODY_BYTES: usize = 440 * KB;
-const LARGE_PATHS: [(&str, usize); 8] = [
+const LARGE_PATHS: [(&str, usize); 9] = [
     ("/api/schemas", LARGE_BODY_BYTES),
     ("/api/mqtt/client/credentials", LARGE_BODY_BYTES),
+    ("/api/dry-run", LARGE_BODY_BYTES),
     ("/api/affected-clients", LARGE_BODY_BYTES),
     ("/api/integration", CERTIFICATES_BODY_BYTES),
     ("/api/integration/check", CERTIFICATES_BODY_BYTES),

@@ -112,6 +112,16 @@ impl Schemas {
 
     /// Adds or replaces a schema, and returns its message types.
     pub async fn save(&self, name: &str, files: ProtoFiles) -> Result<Vec<String>, SchemaError> {
+        let _writing = self.writing.lock().await;
+        check_room(&self.schemas, name, MAX_SCHEMAS, "schemas")?;
+        let value = json!(files);
+        let types = Self::check_schema(name, files).await?;
+        self.check_bindings(name, &types)?;
+        self.put([SCHEMA_PREFIX, name], Some(value)).await.map(|()| types)
+    }
+
+    /// Returns the message types of a schema, or why it is invalid.
+    pub async fn check_schema(name: &str, files: ProtoFiles) -> Result<Vec<String>, SchemaError> {
         let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         if !is_valid || name.len() > MAX_NAME_BYTES {
@@ -120,17 +130,11 @@ impl Schemas {
                  underscores, and start with a letter or digit"
             )));
         }
-        let _writing = self.writing.lock().await;
-        check_room(&self.schemas, name, MAX_SCHEMAS, "schemas")?;
-        let files = tokio::task::spawn_blocking(|| shrink_to_fit(files)).await;
-        let files = files.map_err(|_| SchemaError::NotConfirmed)?;
-        let value = json!(files);
         let types = message_types(Arc::new(Schema::new(files))).await?;
         if types.is_empty() {
             return Err(SchemaError::Invalid("the files define no message type".into()));
         }
-        self.check_bindings(name, &types)?;
-        self.put([SCHEMA_PREFIX, name], Some(value)).await.map(|()| types)
+        Ok(types)
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), SchemaError> {
@@ -142,11 +146,7 @@ impl Schemas {
 
     /// Adds or replaces the binding of a filter.
     pub async fn bind(&self, filter: &str, binding: Binding) -> Result<(), SchemaError> {
-        let invalid = |reason: String| SchemaError::Invalid(format!("the topic filter {reason}"));
-        let parsed = TopicFilter::new(filter).map_err(|error| invalid(error.to_string()))?;
-        if parsed.is_shared() || filter.len() > MAX_FILTER_BYTES {
-            return Err(invalid(format!("must not be shared or exceed {MAX_FILTER_BYTES} bytes")));
-        }
+        Self::check_filter(filter)?;
         let _writing = self.writing.lock().await;
         check_room(&self.bindings, filter, MAX_BINDINGS, "bindings")?;
         let types = message_types(self.get(&binding.schema)?).await?;
@@ -156,6 +156,15 @@ impl Schemas {
             return Err(SchemaError::Invalid(reason));
         }
         self.put([BINDING_PREFIX, filter], Some(json!(binding))).await
+    }
+
+    pub fn check_filter(filter: &str) -> Result<(), SchemaError> {
+        let invalid = |reason: String| SchemaError::Invalid(format!("the topic filter {reason}"));
+        let parsed = TopicFilter::new(filter).map_err(|error| invalid(error.to_string()))?;
+        if parsed.is_shared() || filter.len() > MAX_FILTER_BYTES {
+            return Err(invalid(format!("must not be shared or exceed {MAX_FILTER_BYTES} bytes")));
+        }
+        Ok(())
     }
 
     pub async fn unbind(&self, filter: &str) -> Result<(), SchemaError> {

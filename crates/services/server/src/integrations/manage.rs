@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use sluice_integrations::{
     Message, Outcome, Starts, Target, TargetRestrictions, decoded_paths, field_paths, is_source,
-    new_feature, new_since_0_2,
+    new_feature, new_since_0_2, secrets,
 };
 use sluice_payloads::{FieldNames, Payloads};
 use sluice_session::{IntegrationSessions, Sessions};
@@ -20,7 +20,7 @@ use super::settings::IntegrationSettings;
 use super::store::{Integration, Store};
 use super::supervisor::Supervisor;
 use super::targets::Targets;
-use super::validation::{Draft, ValidatedDraft, validate};
+use super::validation::{Draft, ValidatedDraft, validate_among};
 
 /// How long a connection test or the sending of an example message may take. It is longer than the
 /// default timeouts of the targets, so that the administrator sees the target's own error, which
@@ -84,6 +84,29 @@ impl Integrations {
 
     pub fn get(&self, id: &str) -> Option<Integration> {
         self.store.get(id).map(|stored| stored.integration.without_secrets())
+    }
+
+    /// JSON pointers into the configuration, to the secrets that are set.
+    pub fn secret_pointers(&self, id: &str) -> Vec<String> {
+        let stored = self.store.get(id).map(|it| secrets(&it.integration.configuration));
+        stored.unwrap_or_default().into_keys().collect()
+    }
+
+    /// Validates a draft as if the broker had the integrations in `all`. Returns it without secrets,
+    /// and the pointers to its secrets, each with whether it differs from the stored one.
+    pub fn dry_run(
+        &self,
+        draft: Draft,
+        all: &[Integration],
+    ) -> Result<(Integration, Vec<(String, bool)>), IntegrationError> {
+        let new = self.validate_among(draft, all)?.integration;
+        let old = self.store.get(&new.id).map(|it| secrets(&it.integration.configuration));
+        let old = old.unwrap_or_default();
+        let compare = |(pointer, secret)| {
+            let differs = old.get(&pointer) != Some(&secret);
+            (pointer, differs)
+        };
+        Ok((new.without_secrets(), secrets(&new.configuration).into_iter().map(compare).collect()))
     }
 
     /// Checks the settings and the connection to the target. Returns what would be sent for an
@@ -247,7 +270,15 @@ impl Integrations {
     }
 
     fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
-        let valid = validate(draft, &self.store, self.targets.restrictions())?;
+        self.validate_among(draft, &self.all())
+    }
+
+    fn validate_among(
+        &self,
+        draft: Draft,
+        all: &[Integration],
+    ) -> Result<ValidatedDraft, IntegrationError> {
+        let valid = validate_among(draft, all, &self.store, self.targets.restrictions())?;
         let Integration { r#type, configuration, .. } = &valid.integration;
         let of_preview = self.sessions.node_of_earlier_release();
         let of_preview =

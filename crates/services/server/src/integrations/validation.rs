@@ -11,7 +11,7 @@ use sluice_telemetry::clock;
 
 use super::error::{IntegrationError, invalid};
 use super::settings::{IntegrationSettings, target_configuration};
-use super::store::{Integration, Store, StoredIntegration};
+use super::store::{Integration, Store};
 
 const MAX_NAME_CHARS: usize = 255;
 /// Limited because each integration has its own metrics and reads its own queue.
@@ -43,26 +43,35 @@ pub(super) fn validate(
     store: &Store,
     restrictions: &TargetRestrictions,
 ) -> Result<ValidatedDraft, IntegrationError> {
+    let all = Vec::from_iter(store.all().iter().map(|it| it.integration.without_secrets()));
+    validate_among(draft, &all, store, restrictions)
+}
+
+/// Like [`validate`], if the broker had the integrations in `all`.
+pub(super) fn validate_among(
+    draft: Draft,
+    all: &[Integration],
+    store: &Store,
+    restrictions: &TargetRestrictions,
+) -> Result<ValidatedDraft, IntegrationError> {
     let existing = draft.id.as_deref().map(|id| store.get(id).ok_or(IntegrationError::NotFound));
     let existing = existing.transpose()?;
     let mut errors = Vec::new();
     let name = draft.name.trim();
-    let is_taken = |other: &Arc<StoredIntegration>| {
-        other.integration.name == name && Some(&other.integration.id) != draft.id.as_ref()
-    };
+    let is_taken = |other: &Integration| other.name == name && Some(&other.id) != draft.id.as_ref();
     let reason = match name.chars().count() {
-        1..=MAX_NAME_CHARS if store.all().iter().any(is_taken) => {
+        1..=MAX_NAME_CHARS if all.iter().any(is_taken) => {
             Some("another integration has this name".to_owned())
         }
         1..=MAX_NAME_CHARS => None,
         _ => Some(format!("expected 1 to {MAX_NAME_CHARS} characters")),
     };
     errors.extend(reason.map(|reason| FieldError { field: "name".into(), reason }));
-    if existing.is_none() && store.all().len() >= MAX_INTEGRATIONS {
+    if existing.is_none() && all.len() >= MAX_INTEGRATIONS {
         let reason = format!("there are already {MAX_INTEGRATIONS} integrations");
         errors.push(FieldError { field: "id".into(), reason });
     }
-    errors.extend(conflict(&draft, store));
+    errors.extend(conflict(&draft, all));
     let mut configuration = draft.configuration;
     let previous = existing.as_ref().map(|existing| &existing.integration);
     if previous.is_some_and(|previous| is_source(&previous.r#type) != is_source(&draft.r#type)) {
@@ -115,10 +124,9 @@ fn has_same_reader(old: &Value, new: &Value) -> bool {
 }
 
 /// Returns an error if another integration uses one of the draft's resources, or loops with it.
-fn conflict(draft: &Draft, store: &Store) -> Option<FieldError> {
+fn conflict(draft: &Draft, all: &[Integration]) -> Option<FieldError> {
     let needed = ExclusiveResource::of(&draft.r#type, &draft.configuration);
-    let all = store.all().into_iter().map(|stored| stored.integration.without_secrets());
-    let mut others = all.filter(|other| Some(&other.id) != draft.id.as_ref());
+    let mut others = all.iter().filter(|other| Some(&other.id) != draft.id.as_ref());
     others.find_map(|other| {
         if form_loop([(&draft.r#type, &draft.configuration), (&other.r#type, &other.configuration)])
         {
