@@ -102,3 +102,16 @@ fn text_stays_as_it_is_written_in_every_encoding() {
         team.expect(&operator, "diff --prune", 0, &["no changes"]);
     }
 }
+
+#[test]
+fn stored_text_never_becomes_a_reference() {
+    let (_broker, operator) = start();
+    let configuration =
+        json!({ "topicFilters": ["a"], "clientConfiguration": { "topicName": "b" } });
+    let body = json!({ "name": "i", "type": "REPUBLISH", "configuration": configuration,
+        "additionalInfo": { "note": { "fromEnv": "SLUICE_TOKEN" } } });
+    operator.post("/api/integration", &body).ok();
+    let team = Team::new();
+    team.expect(&operator, "export", 1, &["integration i has a key fromEnv"]);
+    assert!(team.files().is_empty());
+}

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use super::broker::{Objects, tenant_of_caller};
 use super::files::{file_error, yaml_files};
 use super::kinds::{KINDS, Kind, insert};
-use super::{secrets, yaml_writer};
+use super::secrets::{self, Reference};
+use super::yaml::descendants;
+use super::yaml_writer;
 use crate::client::Client;
 use crate::error::CtlError;
 use crate::output::Output;
@@ -32,6 +34,13 @@ pub(super) fn export(
     for kind in KINDS.iter().filter(|kind| is_wanted(kind)) {
         let mut list = Vec::new();
         for stored in objects.of(kind.name) {
+            // `apply` would replace it with a secret from its own environment.
+            if descendants(&stored.value).iter().any(|(_, it)| Reference::of(it).is_some()) {
+                let label = kind.label(&stored.value);
+                return Err(CtlError::Other(format!(
+                    "{label} has a key fromEnv or fromFile: rename it"
+                )));
+            }
             // A tenant's administrator cannot choose the initial flags.
             let value =
                 if is_operator { stored.value.clone() } else { kind.comparable(&stored.value) };

@@ -48,7 +48,7 @@ pub(crate) enum FolderCommand {
     Apply {
         #[command(flatten)]
         args: CompareArgs,
-        /// Do not ask before deleting a tenant, queued messages, or more than 10 objects.
+        /// Do not ask before deleting a tenant, an integration, or more than 10 objects.
         #[arg(long, short)]
         yes: bool,
     },
@@ -181,7 +181,7 @@ fn confirm(output: &Output) -> Result<(), CtlError> {
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CtlError::Other(format!(
-            "nothing was changed: add --yes to delete a tenant, queued messages, or more than \
+            "nothing was changed: add --yes to delete a tenant, an integration, or more than \
              {UNCONFIRMED_DELETIONS} objects"
         ))),
     }

@@ -119,7 +119,8 @@ pub(super) fn preview(client: &mut Client, change: &Change<'_>) -> Result<Previe
             let count = queued.as_u64().map_or("unknown".to_owned(), |count| count.to_string());
             let line =
                 format!("queued messages that would go: {count}, and {rejected} dead letters");
-            Ok(Preview { lines: vec![line], deletes_data: *queued != 0 || *rejected != 0 })
+            // Even if none waits: the count is a few seconds old, and more may arrive.
+            Ok(Preview { lines: vec![line], deletes_data: true })
         }
         _ => Ok(Preview::default()),
     }
