@@ -133,7 +133,7 @@ fn export_with_secrets(caller: &Operator) -> Team {
     team
 }
 
-/// ADM-26: every kind of object, with every field.
+/// ADM-27: every kind of object, with every field.
 #[test]
 fn an_export_fills_an_empty_broker() {
     let service = HttpService::start(|_| (200, String::new()));

@@ -64,7 +64,7 @@ struct DryRunResult {
     error: Option<String>,
     /// The secrets that differ from the stored ones: `/password`, or JSON pointers into an integration.
     changed_secrets: Vec<String>,
-    /// For a schema: `messageTypes`. For an integration: `configuration` and `hidden`.
+    /// For a schema: `files` and `messageTypes`. For an integration: `configuration` and `hidden`.
     #[schema(value_type = Option<Object>)]
     saved: Option<Value>,
 }
@@ -136,8 +136,8 @@ impl DryRun<'_> {
             }
             "schemas" => {
                 let SchemaSource { name, files } = parse(&body)?;
-                let types = Schemas::check_schema(&name, files).await?;
-                result.saved = Some(json!({ "messageTypes": types }));
+                let (files, types) = Schemas::check_schema(&name, files).await?;
+                result.saved = Some(json!({ "files": files, "messageTypes": types }));
             }
             "bindings" => Schemas::check_filter(&parse::<SchemaBinding>(&body)?.topic_filter)?,
             "groups" => {

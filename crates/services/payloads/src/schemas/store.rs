@@ -114,14 +114,16 @@ impl Schemas {
     pub async fn save(&self, name: &str, files: ProtoFiles) -> Result<Vec<String>, SchemaError> {
         let _writing = self.writing.lock().await;
         check_room(&self.schemas, name, MAX_SCHEMAS, "schemas")?;
-        let value = json!(files);
-        let types = Self::check_schema(name, files).await?;
+        let (files, types) = Self::check_schema(name, files).await?;
         self.check_bindings(name, &types)?;
-        self.put([SCHEMA_PREFIX, name], Some(value)).await.map(|()| types)
+        self.put([SCHEMA_PREFIX, name], Some(json!(files))).await.map(|()| types)
     }
 
-    /// Returns the message types of a schema, or why it is invalid.
-    pub async fn check_schema(name: &str, files: ProtoFiles) -> Result<Vec<String>, SchemaError> {
+    /// Returns the files as they would be stored, and their message types.
+    pub async fn check_schema(
+        name: &str,
+        files: ProtoFiles,
+    ) -> Result<(ProtoFiles, Vec<String>), SchemaError> {
         let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         if !is_valid || name.len() > MAX_NAME_BYTES {
@@ -130,11 +132,13 @@ impl Schemas {
                  underscores, and start with a letter or digit"
             )));
         }
-        let types = message_types(Arc::new(Schema::new(files))).await?;
+        let files = tokio::task::spawn_blocking(|| shrink_to_fit(files)).await;
+        let files = files.map_err(|_| SchemaError::NotConfirmed)?;
+        let types = message_types(Arc::new(Schema::new(files.clone()))).await?;
         if types.is_empty() {
             return Err(SchemaError::Invalid("the files define no message type".into()));
         }
-        Ok(types)
+        Ok((files, types))
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), SchemaError> {
