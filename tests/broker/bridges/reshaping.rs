@@ -1,6 +1,9 @@
 //! A bridge filters and changes the messages that it receives.
 
+use std::time::Duration;
+
 use serde_json::json;
+use sluice_harness::operator::Operator;
 use sluice_harness::support::wire::QOS_1;
 use sluice_harness::support::{Client, Connect, Start, hex, prop};
 
@@ -31,10 +34,44 @@ fn received_messages_get_what_republishing_offers() {
     );
     let expected = [("unit", "C"), ("from", "in/b")].map(|(a, b)| (a.to_owned(), b.to_owned()));
     assert_eq!(message.properties.user()[..2], expected);
-    site.await_text("notices", "matches none of the allowedTopics");
     let mut late = site.client("late");
     late.subscribe("out/pump", 1);
     assert_eq!(late.recv_and_ack().payload(), r#"{"twice":8}"#);
+}
+
+#[test]
+fn a_message_that_cannot_be_changed_waits_for_a_correction() {
+    let (remote, mut site) = (Start::new().start(), Site::start());
+    let mut far = Client::connect(&remote, &Connect::v5("far"));
+    far.retain("in/a", r#"{"to":"ready"}"#);
+    let settings = json!({
+        "receiveTopicFilters": ["in/+"], "receiveTopicName": "out/${payload.to}",
+        "receiveAllowedTopics": ["out/+"],
+    });
+    let mut local = site.client("local");
+    local.subscribe("out/#", 1);
+    site.bridge(remote.address().port(), settings);
+    assert_eq!(local.recv_and_ack().topic(), "out/ready");
+    far.retain("in/a", "");
+    far.publish_with("in/b", r#"{"to":"too/deep"}"#, QOS_1, &prop::user("unit", "C"));
+    site.await_count("rejected", 2);
+    site.broker.restart();
+
+    let admin = Operator::login(&site.broker);
+    let letters = format!("{}/dead-letters", site.path);
+    assert!(admin.get(&letters).ok().to_string().contains("matches none of the allowedTopics"));
+    let mut bridge = admin.get(&site.path).ok();
+    bridge["configuration"]["clientConfiguration"]["receiveAllowedTopics"] = json!(["out/#"]);
+    admin.post("/api/integration", &bridge).ok();
+    let mut local = site.client("local");
+    local.subscribe("out/too/#", 1);
+    far.subscribe("#", 1);
+    admin.post(&format!("{letters}/send"), &json!({})).ok();
+    let message = local.recv_and_ack();
+    assert_eq!(message.topic(), "out/too/deep");
+    assert_eq!(message.properties.user()[0], ("unit".to_owned(), "C".to_owned()));
+    assert_eq!(admin.get(&letters).ok()["totalElements"], 1, "the empty message still fails");
+    far.expect_silence(Duration::from_millis(200));
 }
 
 #[test]

@@ -48,7 +48,7 @@ pub(super) fn proxy(port: u16, mut budget: impl FnMut() -> u64 + Send + 'static)
 pub(super) struct Site {
     pub(super) broker: Broker,
     pub(super) operator: Operator,
-    path: String,
+    pub(super) path: String,
 }
 
 impl Site {

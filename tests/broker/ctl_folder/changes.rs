@@ -244,3 +244,14 @@ fn every_kind_is_updated_and_a_second_run_completes_the_first() {
     let order = ["a", "other", "first"].map(|filter| json!({ "topic_filter": filter }));
     assert_eq!(operator.get("/api/rules/sender").ok(), json!(order));
 }
+
+#[test]
+fn a_schema_that_is_stored_without_its_comments_is_unchanged() {
+    let (_broker, operator) = start();
+    let team = Team::new();
+    let comments = "      // It is the next field, explained at some length.\n".repeat(8000);
+    let file = format!("      syntax = 'proto3';\n{comments}      message M {{ uint32 a = 1; }}\n");
+    team.write("a.yaml", format!("schemas:\n- name: large\n  files:\n    a.proto: |\n{file}"));
+    team.apply(&operator, "");
+    team.expect(&operator, "diff", 0, &[]);
+}

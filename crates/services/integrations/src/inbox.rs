@@ -23,6 +23,10 @@ pub trait Inbox: Send + Sync {
     /// is appended even if the future is not polled.
     fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture;
 
+    /// Stores messages that cannot be converted as dead letters, each with its reason.
+    fn reject(&self, messages: Vec<(ReceivedMessage, String)>)
+    -> BoxFuture<'_, Result<(), String>>;
+
     /// When Sluice received the oldest message that the integration has yet to send, or an earlier
     /// time. `None` if no message waits.
     fn oldest_unsent_ms(&self) -> Option<u64>;

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::inbox::LocalPublisher;
 use super::outcome::{BoxFuture, FieldError, Outcome, TemporaryError};
-use super::{Feed, Inbox, Lag, Message, Starts};
+use super::{Feed, Inbox, Lag, Message, ReceivedMessage, Starts};
 
 /// Returns whether the caller wants to stop sending.
 pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
@@ -59,6 +59,11 @@ pub trait Target: Send + Sync {
         _removed_filters: &'a [String],
     ) -> Option<BoxFuture<'a, String>> {
         None
+    }
+
+    /// Converts and publishes a message that was passed to [`Inbox::reject`].
+    fn receive_again(&self, _message: ReceivedMessage) -> BoxFuture<'_, Result<Outcome, String>> {
+        Box::pin(async { Ok(Outcome::Rejected("this integration receives nothing".into())) })
     }
 
     /// Finds where the topics of a source end now. If its system does not answer soon, the result

@@ -56,8 +56,8 @@ use self::upkeep::Upkeep;
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::{
-    BoxFuture, FieldError, Inbox, IsStopped, LocalPublisher, Message, Outcome, Target,
-    TargetRestrictions, TemporaryError,
+    BoxFuture, FieldError, Inbox, IsStopped, LocalPublisher, Message, Outcome, ReceivedMessage,
+    Target, TargetRestrictions, TemporaryError,
 };
 
 const RETAINED_QUOTA_ADVICE: &str = "or set retained to false: brokers limit retained messages \
@@ -229,6 +229,22 @@ impl Target for MqttTarget {
                 Err(error) => error.to_string(),
             }
         }))
+    }
+
+    fn receive_again(&self, message: ReceivedMessage) -> BoxFuture<'_, Result<Outcome, String>> {
+        Box::pin(async move {
+            let Some((receiver, local)) = self.receiver.as_ref().zip(self.outage.local().get())
+            else {
+                return Ok(Outcome::Rejected("the bridge no longer receives messages".into()));
+            };
+            let converted = match receiver.convert_again(&message) {
+                Ok(Some(converted)) => converted,
+                Ok(None) => return Ok(Outcome::Skipped),
+                Err(reason) => return Ok(Outcome::Rejected(reason)),
+            };
+            let mut published = (local.publish)(vec![converted]).await;
+            published.outcomes.pop().ok_or_else(|| published.error.unwrap_or_default())
+        })
     }
 
     fn maintain<'a>(&'a self, inbox: &'a dyn Inbox) -> BoxFuture<'a, Infallible> {

@@ -51,9 +51,12 @@ struct PreviousConnection {
     address: usize,
 }
 
+/// The message for the inbox, if there is one, or a dead letter with its reason.
+type Converted = Result<Option<ReceivedMessage>, Box<(ReceivedMessage, String)>>;
+
 /// The remaining work for a received packet: store its message, and then send the acknowledgement.
 struct PendingAck {
-    message: Option<ReceivedMessage>,
+    message: Converted,
     ack: Option<(AckKind, PacketId)>,
 }
 
@@ -129,15 +132,21 @@ impl Receiver {
             // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
             // a message: if it was not stored, its repeat would be ignored as a duplicate.
             let mut unreleased = std::mem::take(saved_ids);
-            let (mut messages, mut pending) = (Vec::new(), Vec::new());
+            let (mut messages, mut rejected, mut pending) = (Vec::new(), Vec::new(), Vec::new());
             let decoded = reader.handle_buffered(|packet| {
                 let PendingAck { message, ack } =
                     self.handle(packet, &mut unreleased, inbox, replay, replacements);
-                let has_message = message.is_some();
-                messages.extend(message);
+                let has_message = matches!(message, Ok(Some(_)));
+                match message {
+                    Ok(message) => messages.extend(message),
+                    Err(letter) => rejected.push(*letter),
+                }
                 pending.extend(ack.map(|ack| (ack, has_message, messages.len())));
                 Ok(())
             });
+            if !rejected.is_empty() {
+                inbox.reject(rejected).await.map_err(BridgeError::NotStored)?;
+            }
             // After an error, the connection ends, and the other broker sends the unstored messages
             // again. They must not count as duplicates then.
             let Published { outcomes, error } = inbox.publish(messages).await;
@@ -179,9 +188,9 @@ impl Receiver {
                 let is_in_replay = publish.retain && !replacements.has_ended();
                 let is_old = publish.retain && self.record_retained(&publish) && is_in_replay;
                 let message =
-                    if is_duplicate || is_old { None } else { self.convert(&publish, inbox) };
+                    if is_duplicate || is_old { Ok(None) } else { self.convert(&publish, inbox) };
                 if is_in_replay {
-                    match &message {
+                    match message.as_ref().ok().and_then(Option::as_ref) {
                         Some(new) if self.topics.state() == Some(new.topic.as_str()) => {}
                         Some(new) => replacements.check(inbox, new),
                         None if self.is_outdated(&publish, is_old, inbox) => {
@@ -196,35 +205,66 @@ impl Receiver {
             Incoming::TooLarge { topic, qos, packet_id } => {
                 // Acknowledge the message, or the other broker would resend it forever.
                 self.count_dropped(DropReason::PacketTooLarge, topic);
-                (None, packet_id.map(|id| (ack_of(qos), id)))
+                (Ok(None), packet_id.map(|id| (ack_of(qos), id)))
             }
             Incoming::Pubrel(id) => {
                 unreleased.remove(&id);
-                (None, Some((AckKind::Pubcomp, id)))
+                (Ok(None), Some((AckKind::Pubcomp, id)))
             }
         };
         PendingAck { message, ack }
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
-    /// crossed this bridge, is skipped, cannot be converted, or matches only filters that have been
-    /// removed from the settings.
-    fn convert(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> Option<ReceivedMessage> {
-        let rename = self.topics.for_receiving(publish.topic)?;
+    /// crossed this bridge, is skipped or dropped, or matches only filters that have been removed
+    /// from the settings.
+    fn convert(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> Converted {
+        let Some(rename) = self.topics.for_receiving(publish.topic) else { return Ok(None) };
         let converted = if self.converter.has_looped_back(publish) {
-            let sync = self.sync.as_ref().filter(|_| publish.retain)?;
-            let topic = rename.apply(publish.topic).ok()?;
-            Ok(sync.has_swapped(inbox, &topic, publish.payload).then(|| unchanged(publish, topic)))
+            let sync = self.sync.as_ref().filter(|_| publish.retain);
+            let swapped = sync.zip(rename.apply(publish.topic).ok());
+            Ok(swapped
+                .filter(|(sync, topic)| sync.has_swapped(inbox, topic, publish.payload))
+                .map(|(_, topic)| unchanged(publish, topic)))
         } else {
             self.inbound.convert(publish, rename)
         };
-        let converted = converted.inspect_err(|reason| {
-            self.count_dropped(DropReason::InvalidBridgeTopic, publish.topic);
-            let topic = publish.topic;
-            let notice = format!("dropped a message received on {topic:.200}: {reason:.300}");
-            self.notices.set(Subject::Conversion, Some(notice));
-        });
-        Some(self.converter.mark_received(converted.ok()??))
+        match converted {
+            Ok(message) => Ok(message.map(|message| self.converter.mark_received(message))),
+            // Release 0.2.0 would send such a letter to the other broker, but cannot run this bridge.
+            Err(reason) if self.topics.reshapes_received() => {
+                Err(Box::new((unchanged(publish, publish.topic.to_owned()), reason)))
+            }
+            Err(reason) => {
+                let topic = publish.topic;
+                self.count_dropped(DropReason::InvalidBridgeTopic, topic);
+                let notice = format!("dropped a message received on {topic:.200}: {reason:.300}");
+                self.notices.set(Subject::Conversion, Some(notice));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Converts a dead letter with today's settings.
+    pub(super) fn convert_again(
+        &self,
+        letter: &ReceivedMessage,
+    ) -> Result<Option<ReceivedMessage>, String> {
+        let rename = self.topics.for_receiving(&letter.topic);
+        let rename = rename.ok_or("the bridge no longer receives this topic")?;
+        let publish = Publish {
+            dup: false,
+            qos: letter.qos,
+            retain: letter.retain,
+            topic: &letter.topic,
+            packet_id: None,
+            topic_alias: None,
+            expiry_s: letter.expiry_s,
+            subscription_ids: Vec::new(),
+            properties: letter.properties.as_slice().into(),
+            payload: &letter.payload,
+        };
+        Ok(self.inbound.convert(&publish, rename)?.map(|it| self.converter.mark_received(it)))
     }
 
     /// Returns whether this is one of the bridge's own retained messages, and known to be old.

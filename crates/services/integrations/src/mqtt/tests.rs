@@ -218,6 +218,10 @@ impl Inbox for TestInbox {
 
     fn not_subscribed(&self, _error: String) {}
 
+    fn reject(&self, all: Vec<(ReceivedMessage, String)>) -> BoxFuture<'_, Result<(), String>> {
+        panic!("no message needs a conversion: {all:?}");
+    }
+
     fn oldest_unsent_ms(&self) -> Option<u64> {
         None
     }

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use sluice_integrations::{Message, Outcome};
-use sluice_session::IntegrationSessions;
+use sluice_integrations::{Message, Outcome, ReceivedMessage, Target};
+use sluice_session::{IntegrationSessions, integration_client};
 
 use super::error::{IntegrationError, invalid};
 use super::settings::IntegrationSettings;
@@ -47,13 +47,25 @@ impl DeadLetters {
         let target = self.targets.open(integration)?;
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
+        let (total, own_id) = (letters.len(), integration_client(id));
+        let (received, letters): (Vec<_>, Vec<_>) =
+            letters.into_iter().partition(|it| it.message.batch().publisher().client_id == own_id);
+        let stopped = |deleted, error| {
+            let reason = format!("stopped after {deleted} of {total} dead letters: {error}");
+            invalid("clientConfiguration", reason)
+        };
+        let (outcomes, error) = receive_again(&*target, &received).await;
+        let mut deleted = self.update(id, &received, outcomes).await?;
+        if let Some(error) = error {
+            return Err(stopped(deleted, error));
+        }
         let (incarnation, rules) = (self.sessions.incarnation(id), self.sessions.rules());
         let convert = |letter: &Arc<DeadLetter>| {
             to_target_message(incarnation, letter.queue_seq(), &letter.message, rules)
         };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let payloads = self.targets.payloads_for(integration).filter(|_| !settings.is_source);
-        let (mut start, mut deleted) = (0, 0);
+        let mut start = 0;
         while start < messages.len() {
             let len = settings.batch_len(messages[start..].iter().map(worker::size));
             let mut batch = messages[start..][..len].to_vec();
@@ -74,9 +86,7 @@ impl DeadLetters {
             };
             deleted += self.update(id, &letters[start..end], outcomes).await?;
             if let Some(error) = error {
-                let total = letters.len();
-                let reason = format!("stopped after {deleted} of {total} dead letters: {error}");
-                return Err(invalid("clientConfiguration", reason));
+                return Err(stopped(deleted, error));
             }
             start = end;
         }
@@ -133,4 +143,27 @@ impl DeadLetters {
         }
         Ok(to_delete.len())
     }
+}
+
+/// Publishes the letters that a bridge has received. Stops at the first error of storage.
+async fn receive_again(
+    target: &dyn Target,
+    letters: &[Arc<DeadLetter>],
+) -> (Vec<Option<Outcome>>, Option<String>) {
+    let mut outcomes = Vec::new();
+    for view in letters.iter().map(|letter| letter.message.view()) {
+        let message = ReceivedMessage {
+            topic: view.topic.to_owned(),
+            payload: view.payload.to_vec(),
+            qos: view.qos,
+            retain: view.retain,
+            expiry_s: view.expiry_s,
+            properties: view.properties.to_vec(),
+        };
+        match target.receive_again(message).await {
+            Ok(outcome) => outcomes.push(Some(outcome)),
+            Err(error) => return (outcomes, Some(error)),
+        }
+    }
+    (outcomes, None)
 }

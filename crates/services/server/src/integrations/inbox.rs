@@ -13,12 +13,13 @@ use sluice_rules::RuleStore;
 use sluice_session::{
     AtLimit, IntegrationQueue, IntegrationSessions, Rejection, RetainedMessages, ServerPublisher,
 };
-use sluice_storage::Publisher;
-use sluice_telemetry::{Direction, clock, record_dropped};
+use sluice_storage::{BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
+use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
 use super::error::RESTART_DELAY;
 use super::local_publisher::{to_published, to_server};
 use super::status::{IntegrationState, SharedStatus};
+use super::store::{DeadLetter, Store};
 use super::worker::{set_decoded, to_target_message};
 
 /// How often the target's notices are copied to the status.
@@ -33,6 +34,8 @@ pub(super) struct SessionInbox {
     payloads: Option<Arc<Payloads>>,
     publisher: Arc<Publisher>,
     status: Arc<SharedStatus>,
+    store: Arc<Store>,
+    integration_id: String,
 }
 
 impl SessionInbox {
@@ -42,6 +45,7 @@ impl SessionInbox {
         queue: &IntegrationQueue,
         status: &Arc<SharedStatus>,
         payloads: Option<Arc<Payloads>>,
+        (store, integration_id): (&Arc<Store>, &str),
     ) -> Self {
         let publisher = Arc::new(queue.publisher.clone());
         Self {
@@ -51,6 +55,8 @@ impl SessionInbox {
             payloads,
             publisher,
             status: Arc::clone(status),
+            store: Arc::clone(store),
+            integration_id: integration_id.to_owned(),
         }
     }
 
@@ -61,6 +67,30 @@ impl SessionInbox {
             never = target.maintain(self) => never,
             never = self.show_notices(target) => never,
         }
+    }
+
+    /// The integration is the publisher, which tells this letter from those of its queue.
+    fn to_stored(&self, message: &ReceivedMessage) -> Option<MessageRef> {
+        let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
+        let (kind, qos, retain, expiry_s) = (MessageKind::Publish, *qos, *retain, *expiry_s);
+        let view = MessageView {
+            kind,
+            qos,
+            retain,
+            packet_id: None,
+            expiry_s,
+            topic,
+            properties,
+            payload,
+        };
+        if view.bytes() > self.server.max_message_bytes() {
+            let client = self.publisher.client_id.as_str();
+            record_dropped(DropReason::PacketTooLarge, Direction::Inbound, client, topic, 1);
+            return None;
+        }
+        let mut batch = BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms());
+        batch.push(&view);
+        Some(MessageRef::new(batch.finish(), 0))
     }
 
     async fn show_notices(&self, target: &dyn Target) -> Infallible {
@@ -100,6 +130,21 @@ impl Inbox for SessionInbox {
     fn not_connected(&self, error: String, retry_delay: Duration) {
         let next_ms = clock::wall_ms() + retry_delay.as_millis() as u64;
         self.status.set_connect_failure(Some(IntegrationState::Retrying { error, next_ms }));
+    }
+
+    fn reject(&self, all: Vec<(ReceivedMessage, String)>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let numbers = self.store.last_received_number(&self.integration_id) + 1..;
+            let failed_ms = clock::wall_ms();
+            let letter = |((message, reason), number)| {
+                Some(DeadLetter { number, reason, failed_ms, message: self.to_stored(&message)? })
+            };
+            let letters = Vec::from_iter(all.into_iter().zip(numbers).filter_map(letter));
+            let stored = self.store.add_dead_letters(&self.integration_id, &letters).await;
+            stored.map_err(|error| format!("cannot store dead letters: {error}"))?;
+            self.status.rejected.fetch_add(letters.len() as u64, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
     fn oldest_unsent_ms(&self) -> Option<u64> {

@@ -112,7 +112,8 @@ impl Source<'_> {
         let mut letters: Vec<DeadLetter> = Vec::new();
         for (record, outcome) in records.iter().zip(outcomes) {
             if let Outcome::Rejected(reason) = outcome {
-                let number = letters.last().map_or_else(|| self.last_number(), |it| it.number) + 1;
+                let last = letters.last().map(|it| it.number);
+                let number = last.unwrap_or_else(|| self.store.last_received_number(id)) + 1;
                 let message = self.to_stored(record);
                 letters.push(DeadLetter { number, reason, failed_ms: clock::wall_ms(), message });
             }
@@ -126,13 +127,6 @@ impl Source<'_> {
         }
         self.status.rejected.fetch_add(letters.len() as u64, Ordering::Relaxed);
         Some(())
-    }
-
-    /// Partitions have the same offsets, so these cannot number the dead letters. The clock keeps a
-    /// new letter from getting the number of a deleted one.
-    fn last_number(&self) -> u64 {
-        let letters = self.store.dead_letters(&self.integration.id);
-        letters.iter().map(|letter| letter.number).fold(clock::wall_ms(), u64::max)
     }
 
     /// The record's position takes the place of a client ID.

@@ -387,6 +387,13 @@ impl Store {
         letters.len() < MAX_DEAD_LETTERS / 2 && used + bytes <= MAX_DEAD_LETTER_BYTES / 2
     }
 
+    /// Received messages have no sequence numbers, so their dead letters count on from this number.
+    /// The clock keeps a new letter from getting the number of a deleted one.
+    pub(super) fn last_received_number(&self, id: &str) -> u64 {
+        let numbers = self.dead_letters(id).into_iter().map(|letter| letter.number);
+        numbers.fold(sluice_telemetry::clock::wall_ms(), u64::max)
+    }
+
     /// Stores rejected messages, and deletes the oldest ones above the limits.
     pub(super) async fn add_dead_letters(
         &self,

@@ -288,8 +288,14 @@ impl Supervisor {
         let target = self.targets.open(integration)?;
         target.recover().await;
         let payloads = self.targets.payloads_for(integration);
-        let inbox =
-            SessionInbox::new(&self.publisher, &self.sessions, &queue, status, payloads.clone());
+        let inbox = SessionInbox::new(
+            &self.publisher,
+            &self.sessions,
+            &queue,
+            status,
+            payloads.clone(),
+            (&self.store, id),
+        );
         let sender = IntegrationSender {
             id: Arc::from(id),
             target: Arc::clone(&target),
