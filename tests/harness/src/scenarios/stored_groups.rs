@@ -34,10 +34,10 @@ fn publish_jobs(node: &Broker, numbers: Range<usize>) {
 pub fn fill(nodes: &[Broker], data: Option<&Path>) {
     let (node, admin) = (&nodes[0], Operator::login(&nodes[0]));
     admin.credential("crew", &json!({ "userName": "crew", "password": PASSWORD }));
-    let [mut wide, mut worker] = ["wide", "worker"].map(|id| session(node, id));
+    let [mut wide, mut fitter] = ["wide", "fitter"].map(|id| session(node, id));
     (0..GROUPS).for_each(|group| _ = wide.subscribe(format!("$share/g{group}/wide"), 1));
-    worker.subscribe("$share/crew/jobs/+", 1);
-    [wide, worker].into_iter().for_each(Client::disconnect);
+    fitter.subscribe("$share/crew/jobs/+", 1);
+    [wide, fitter].into_iter().for_each(Client::disconnect);
     assert_eq!(connect(node, Connect::v5("foreman")).publish("wide", WIDE, 1), 0);
 
     publish_jobs(node, 0..2);
@@ -56,7 +56,7 @@ pub fn check(node: &Broker) {
     (0..GROUPS).for_each(|_| assert!(wide.recv_and_ack().payload == WIDE[..]));
     publish_jobs(node, 4..5);
     let mut received = Received::default();
-    received.collect(&mut [session(node, "worker")], PUBLISHERS * 5);
+    received.collect(&mut [session(node, "fitter")], PUBLISHERS * 5);
     received.assert_no_duplicates();
     received.assert_order();
 }
