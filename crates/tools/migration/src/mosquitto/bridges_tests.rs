@@ -51,7 +51,7 @@ fn a_bridge_is_translated() {
         "topics": topics,
     });
     assert_eq!((import.bridges.len(), settings(&import)), (1, &expected));
-    assert!(import.stops[1].contains("connection south: not imported"), "{:?}", import.stops);
+    assert!(import.stops[0].contains("connection south: not imported"), "{:?}", import.stops);
 }
 
 #[test]
