@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sluice_harness::http_service::HttpService;
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::problem_watcher::ctl_command;
+use sluice_harness::problem_watcher::listed;
 use sluice_harness::programs::text;
 use sluice_harness::scenarios::message_rules::{rewrite, set};
 use sluice_harness::scenarios::replay::cases;
@@ -25,7 +26,8 @@ struct Service {
 
 #[derive(Default)]
 struct State {
-    is_away: AtomicBool,
+    /// The status of a proxy that answers for the service.
+    away_with: Mutex<Option<u16>>,
     /// Answers about topics that contain `slow` wait while this is set.
     is_holding: AtomicBool,
     also_denied: Mutex<Vec<&'static str>>,
@@ -41,8 +43,10 @@ impl Service {
             while topic.contains("slow") && shared.is_holding.load(Ordering::SeqCst) {
                 std::thread::sleep(Duration::from_millis(5));
             }
+            if let Some(status) = *shared.away_with.lock() {
+                return (status, "<h1>Maintenance</h1>".into());
+            }
             let result = match topic {
-                _ if shared.is_away.load(Ordering::SeqCst) => return (503, String::new()),
                 _ if topic.contains("no") || shared.also_denied.lock().contains(&topic) => "deny",
                 _ if topic.contains("maybe") => "ignore",
                 _ => "allow",
@@ -63,6 +67,7 @@ impl Service {
             .allow_log("open access")
             .allow_log("the Will topic")
             .allow_log("topic service failed")
+            .allow_log("problem found")
     }
 
     fn questions(&self, topic: &str) -> Vec<Value> {
@@ -205,7 +210,7 @@ fn a_service_that_is_away_allows_nothing_and_loses_nothing() {
     client.disconnect();
     root.publish("t/queued", "m", 1);
 
-    service.state.is_away.store(true, Ordering::SeqCst);
+    *service.state.away_with.lock() = Some(503);
     let mut client = Client::connect(&broker, &Connect::v5("five"));
     assert_eq!([1, 2].map(|qos| client.publish("t/refused", "m", qos)), [0x80; 2]);
     assert_eq!(client.subscribe("t/#", 1), 0x80);
@@ -221,12 +226,19 @@ fn a_service_that_is_away_allows_nothing_and_loses_nothing() {
         assert!(client.expect_close().packets.is_empty());
     }
     expect_refused(&broker, &Connect::v5("will").will(Will::new("t/will", "")), 0x88);
-    expect_refused(&broker, &session, 0x88);
+    for status in [200, 202, 302, 400, 401, 404, 405, 429, 500, 502] {
+        *service.state.away_with.lock() = Some(status);
+        expect_refused(&broker, &session, 0x88);
+    }
+    let admin = Operator::login(&broker);
+    let is_reported = || listed(&admin, "topic-service-failing").is_some();
+    broker.eventually("the problem", |_| client.subscribe("t/#", 1) == 0x80 && is_reported());
 
-    service.state.is_away.store(false, Ordering::SeqCst);
+    *service.state.away_with.lock() = None;
     assert_eq!(client.publish("t/retried", "m", 1), 0);
     let mut resumed = Client::connect(&broker, &session);
     assert_eq!([(); 2].map(|()| resumed.recv_and_ack().topic()), ["t/queued", "t/retried"]);
+    broker.eventually("the end of the problem", |_| !is_reported());
     drop(service);
     assert_eq!(client.publish("t/refused", "m", 1), 0x80);
 }
@@ -331,7 +343,7 @@ fn ctl_access_shows_the_answer_of_the_service() {
     expect("publish own --username ann", "denied", "deny own");
     expect("publish maybe", "denied", "service answers: ignore");
     expect("publish yes --username unknown", "denied", "No stored credential");
-    service.state.is_away.store(true, Ordering::SeqCst);
+    *service.state.away_with.lock() = Some(503);
     expect(
         "publish yes --username ann",
         "denied",

@@ -152,7 +152,12 @@ fn only_prune_deletes_and_it_names_queued_messages_first() {
     let kinds = EVERYTHING.lines().filter(|line| !line.starts_with('-'));
     let empty = kinds.map(|line| format!("{}: []\n", line.split_once(':').unwrap().0));
     team.write("a.yaml", String::from_iter(empty));
-    team.expect(&operator, "apply", 0, &["no changes", "kept without --prune", "rewrite: 1"]);
+    team.expect(
+        &operator,
+        "apply",
+        0,
+        &["no changes", "kept without --prune", "rewrite: 1", "a kept rule"],
+    );
     team.expect(&operator, "diff --prune=groups,bindings", 5, &["0 to update, 2 to delete"]);
     let previews = [
         "sessions, with their queued messages: 1",

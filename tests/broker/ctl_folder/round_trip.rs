@@ -213,6 +213,7 @@ fn a_tenants_administrator_manages_only_that_tenant() {
         team.expect(&to, "apply", code, &[error]);
     }
     team.write("more.yaml", format!("{open}}}"));
+    assert!(!team.run(&target, "diff --prune", 5).contains("delete credential"));
     team.expect(&to, "apply", 0, &["create credential x (tenant acme)"]);
     let viewer = key(&target, "VIEWER", None);
     for command in ["export --force", "diff", "apply"] {

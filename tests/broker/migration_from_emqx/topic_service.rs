@@ -26,7 +26,7 @@ fn the_service_keeps_its_requests_and_its_place_among_the_sources() {
         let body: Value = request.body.parse().unwrap();
         match body["t"].as_str().unwrap().split('/').next().unwrap() {
             "empty" => (204, String::new()),
-            "missing" => (404, json!({ "result": "deny" }).to_string()),
+            "forbidden" => (403, json!({ "result": "deny" }).to_string()),
             result => (200, json!({ "result": result }).to_string()),
         }
     });
@@ -51,7 +51,7 @@ fn the_service_keeps_its_requests_and_its_place_among_the_sources() {
     );
     assert_eq!(requests[0].line, "POST /acl/pump HTTP/1.1");
     assert_eq!(requests[0].header("x-user"), Some("pump"));
-    let topics = ["empty", "missing", "ignore/open", "ignore/closed", "deny"];
+    let topics = ["empty", "forbidden", "ignore/open", "ignore/closed", "deny"];
     assert_eq!(topics.map(|topic| pump.publish(topic, "m", 1)), [0, 0, 0, 0x87, 0x87]);
 }
 

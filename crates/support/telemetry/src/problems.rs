@@ -20,6 +20,7 @@ named_values! {
     pub enum ProblemKind {
         LoginsFailing = "logins-failing",
         LoginDatabaseFailing = "login-database-failing",
+        TopicServiceFailing = "topic-service-failing",
         TlsFailing = "tls-failing",
         MassDisconnect = "mass-disconnect",
         DuplicateClientId = "duplicate-client-id",

@@ -478,6 +478,7 @@ pub(crate) struct CreateCredentialArgs {
     #[arg(long, conflicts_with = "password")]
     pub(crate) no_password: bool,
     /// Deny all topics that --publish and --subscribe do not allow, even if one of them is omitted.
+    /// If the broker has a topic service, that decides about them.
     #[arg(long)]
     pub(crate) strict: bool,
     /// Let the client publish to the topics that match this MQTT filter. Can be repeated. By

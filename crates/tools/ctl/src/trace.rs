@@ -59,7 +59,13 @@ fn show_stream(
 ) -> Result<bool, CtlError> {
     let seconds = duration.as_secs().max(1).to_string();
     let query = [("clientId", client_id), ("seconds", &seconds)];
-    let response = client.stream("/api/client-session/trace", &query)?;
+    let response =
+        client.stream("/api/client-session/trace", &query).map_err(|error| match error {
+            CtlError::NotFound(_) => {
+                CtlError::Other("the broker's release is too old for this command".into())
+            }
+            error => error,
+        })?;
     for line in BufReader::new(response.into_body().into_reader()).lines() {
         let line = line?;
         let Some(data) = line.strip_prefix("data:") else { continue };

@@ -147,7 +147,7 @@ impl Endpoint {
         let access = if question.is_publish { WRITE } else { READ };
         let values = Values { login, address: address.as_deref(), question, access };
         let Dialect::GoAuth(mode) = self.dialect else {
-            return Ok(self.send(&self.template, values).await?.map_or(Answer::Deny, emqx_answer));
+            return self.send(&self.template, values).await?.map_or(Ok(Answer::Deny), emqx_answer);
         };
         if login.username.is_none() {
             return Ok(Answer::Deny);
@@ -212,12 +212,16 @@ impl<'a> Values<'a> {
     }
 }
 
-fn emqx_answer(mut response: HttpResponse) -> Answer {
+/// EMQX ignores all other responses. But a proxy gives them while the service is away, and a denial
+/// would then cost a resumed session its messages.
+fn emqx_answer(mut response: HttpResponse) -> Result<Answer, String> {
     response.headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
     let body = emqx::parse(&response);
     match (response.status, body.as_ref().and_then(|body| body.get("result")?.as_str())) {
-        (204, _) | (200, Some("allow")) => Answer::Allow,
-        (200, Some("deny")) => Answer::Deny,
-        _ => Answer::Ignore,
+        (204, _) | (200, Some("allow")) => Ok(Answer::Allow),
+        (200, Some("deny")) => Ok(Answer::Deny),
+        (200, Some("ignore")) | (403, _) => Ok(Answer::Ignore),
+        (200, _) => Err("the response has no valid result".into()),
+        (status, _) => Err(format!("the service responded with status {status}")),
     }
 }

@@ -6,6 +6,7 @@
 
 mod answers;
 mod endpoint;
+mod outage;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use sluice_mqtt::QoS;
 use sluice_settings::{Reader, items};
-use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,12 +26,11 @@ use crate::rules::permissions::{Permissions, PlaceholderValues};
 use crate::rules::question::Question;
 use answers::AnswerCache;
 use endpoint::{Answer, Endpoint, PARALLEL_REQUESTS, SECTION};
+use outage::Outage;
 
 /// The questions about one client's subscriptions that are in flight.
 const PARALLEL_PER_CLIENT: usize = 4;
 const PARALLEL_PER_TENANT: usize = PARALLEL_REQUESTS / 4;
-
-static FAILURE_LOG: Throttle = Throttle::per_minute();
 
 pub struct TopicService {
     endpoint: Endpoint,
@@ -41,6 +40,7 @@ pub struct TopicService {
     cache: AnswerCache,
     permits: Semaphore,
     turns: TenantTurns,
+    outage: Outage,
 }
 
 /// The decisions about some subscriptions of one client.
@@ -75,6 +75,7 @@ impl TopicService {
             cache,
             permits: Semaphore::new(PARALLEL_REQUESTS),
             turns: TenantTurns::new(PARALLEL_PER_TENANT),
+            outage: Outage::default(),
         }))
     }
 
@@ -155,15 +156,7 @@ impl TopicService {
 
     async fn request(&self, login: &Login, question: &Question) -> Result<Answer, String> {
         let result = self.request_in_turn(login, question).await;
-        match &result {
-            Ok(_) => metrics::TOPIC_SERVICE_ANSWERED.inc(),
-            Err(error) => {
-                metrics::TOPIC_SERVICE_FAILED.inc();
-                if let Some(suppressed) = FAILURE_LOG.ready() {
-                    tracing::warn!(error, suppressed, "topic service failed");
-                }
-            }
-        }
+        self.outage.record(result.as_ref().err());
         result
     }
 

@@ -1,6 +1,5 @@
 //! The handshake of a connection, from its first byte to CONNACK.
 
-use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -139,7 +138,7 @@ impl Handshakes {
                         ..self.events.event(ClientEventKind::Refused, &client_id)
                     });
                 }
-                (Some(ErrorConnack { version, reason, maximum_packet_size }), Cow::Owned(detail))
+                (Some(ErrorConnack { version, reason, maximum_packet_size }), detail)
             }
             Err(ReadConnectError { reason, connack }) => {
                 drop(evicted);
@@ -151,7 +150,7 @@ impl Handshakes {
                 let is_client =
                     |id: &str| codec::is_connect_of(start, id) && !self.names_tenant(id);
                 self.identify(&mut stream.tap, is_client);
-                (connack, Cow::Borrowed(reason))
+                (connack, format!("rejected before a valid CONNECT, with the reason {reason:?}"))
             }
         };
         metrics::CONNECTION_REFUSED.inc();

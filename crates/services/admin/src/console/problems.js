@@ -23,6 +23,7 @@ const PAGES = {
   'queue-nearly-full': ['clients'],
   'logins-failing': ['access'],
   'login-database-failing': ['access', 'providers'],
+  'topic-service-failing': ['dropped'],
   'integration-failing': ['integrations'],
   'certificate-expiry': ['settings', 'certificates'],
   'disk-space': ['cluster'],

@@ -160,6 +160,12 @@ fn show(client: &mut Client, plan: &Plan<'_>, output: &Output) -> Result<bool, C
         let kept = Vec::from_iter(plan.kept.iter().map(|(kind, count)| format!("{kind}: {count}")));
         output
             .note(&format!("not in the folder, and kept without --prune: {}", kept.join(", ")))?;
+        if KINDS.iter().any(|kind| kind.is_ordered() && plan.kept.contains_key(kind.name)) {
+            output.note(
+                "a kept rule keeps its place, so it can match before the one that should replace \
+                 it; `diff --prune` shows these rules",
+            )?;
+        }
     }
     if !plan.unset.is_empty() {
         let names = Vec::from_iter(plan.unset.iter().take(NAMED_VARIABLES).cloned()).join(", ");

@@ -258,6 +258,8 @@ impl<'a> Plan<'a> {
 fn managed_tenants<'a>(kind: &Kind, folder: &'a Folder) -> BTreeSet<Option<&'a str>> {
     let own = folder.of(kind.name).iter().map(|entry| entry.value["tenant"].as_str());
     let mut tenants = BTreeSet::from_iter(own);
+    // A forgotten `tenant` must not turn a tenant's folder into the operator's.
+    tenants.remove(&None);
     if tenants.is_empty() || folder.0.len() > 1 {
         tenants.insert(None);
     }

@@ -90,6 +90,9 @@ impl Shape {
         }
         let is_reference = Reference::of(value).is_some();
         let expected = match (self, value) {
+            (_, Value::Null) if at.ends_with("/authRules") || at.ends_with("/rules") => {
+                "a value: `rules: []` denies all topics, and a credential without rules allows all"
+            }
             (_, Value::Null) => "a value: remove this key, or quote text such as '#' or 'null'",
             (Self::Secret | Self::Any, _) if is_reference => return,
             (Self::Secret, _) => {

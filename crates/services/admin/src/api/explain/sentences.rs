@@ -179,7 +179,7 @@ pub(super) fn refusal(refusal: &Refusal, publisher: &str) -> String {
         );
     }
     let why = if *reason == DropReason::DeliveryFailed {
-        "the topic is reserved or invalid"
+        "the topic is reserved or invalid, or a topic service gave no answer"
     } else {
         dropped(*reason)
     };
