@@ -53,6 +53,7 @@ fn a_message_that_cannot_be_changed_waits_for_a_correction() {
     site.bridge(remote.address().port(), settings);
     assert_eq!(local.recv_and_ack().topic(), "out/ready");
     far.retain("in/a", "");
+    far.publish("in/a", "{}", 1);
     far.publish_with("in/b", r#"{"to":"too/deep"}"#, QOS_1, &prop::user("unit", "C"));
     site.await_count("rejected", 2);
     site.broker.restart();
@@ -70,7 +71,7 @@ fn a_message_that_cannot_be_changed_waits_for_a_correction() {
     let message = local.recv_and_ack();
     assert_eq!(message.topic(), "out/too/deep");
     assert_eq!(message.properties.user()[0], ("unit".to_owned(), "C".to_owned()));
-    assert_eq!(admin.get(&letters).ok()["totalElements"], 1, "the empty message still fails");
+    assert_eq!(admin.get(&letters).ok()["totalElements"], 1, "the first one still fails");
     far.expect_silence(Duration::from_millis(200));
 }
 

@@ -14,6 +14,7 @@ import { button, field } from '../ui.js';
  * @property {string} [hint]
  * @property {string} [placeholder]
  * @property {boolean} [required]
+ * @property {boolean} [optional] Without any lines, the setting is left out.
  * @property {boolean} [secret]
  * @property {boolean | string} [usual] The default of a flag, or the value of an empty text.
  * @property {number} [unit] The stored number is this many times the shown one.
@@ -45,10 +46,13 @@ function text({ label, hint, kind, placeholder, required, secret, usual }, value
 }
 
 /** @type {Builder} */
-function lines({ label, hint, placeholder, required }, value) {
+function lines({ label, hint, placeholder, required, optional }, value) {
   /** @type {HTMLTextAreaElement} */
   const control = h('textarea', { ...PLAIN, rows: 2, placeholder, required }, [value].flat().join('\n'));
-  const read = () => control.value.split('\n').map((line) => line.trim()).filter(Boolean);
+  const read = () => {
+    const all = control.value.split('\n').map((line) => line.trim()).filter(Boolean);
+    return optional && !all.length ? undefined : all;
+  };
   return { element: field(label, control, hint), read };
 }
 

@@ -159,10 +159,12 @@ export const TYPES = {
         client('receiveQos', 'QoS of received messages', qos('as received')),
         client('receiveRetained', 'Retain received messages', yesOrNo('as received')),
         client('receiveUserProperties', 'Added user properties', pairs('property')),
-        client('receiveAllowedTopics', 'Allowed topics in Sluice', { kind: 'lines' }),
+        client('receiveAllowedTopics', 'Allowed topics in Sluice', { kind: 'lines', optional: true }),
       ],
       Protocol: [
-        client('otherAddresses', 'Further addresses', { kind: 'lines', placeholder: 'backup.example.com:1883', hint: 'The bridge tries them in turn.' }),
+        client('otherAddresses', 'Further addresses', {
+          kind: 'lines', optional: true, placeholder: 'backup.example.com:1883', hint: 'The bridge tries them in turn.',
+        }),
         client('service', 'Service', {
           choices: [
             [undefined, 'detect from the host'], ['AWS_IOT_CORE', 'AWS IoT Core'], ['AZURE_IOT_HUB', 'Azure IoT Hub'],
@@ -244,7 +246,7 @@ export const TYPES = {
         client('body', 'New payload', { kind: 'long', hint: 'If empty, it is unchanged.' }),
         client('retained', 'Retain', yesOrNo('no (default)')),
         client('userProperties', 'Added user properties', pairs('user property')),
-        client('allowedTopics', 'Allowed topics', { kind: 'lines' }),
+        client('allowedTopics', 'Allowed topics', { kind: 'lines', optional: true }),
       ],
       'Consumer and QoS': [
         client('groupId', 'Consumer group', { hint: 'If empty, the integration has a group of its own.' }),
