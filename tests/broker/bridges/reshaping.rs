@@ -53,7 +53,7 @@ fn a_message_that_cannot_be_changed_waits_for_a_correction() {
     site.bridge(remote.address().port(), settings);
     assert_eq!(local.recv_and_ack().topic(), "out/ready");
     far.retain("in/a", "");
-    far.publish("in/a", "{}", 1);
+    far.publish("in/a", r#"{"to":"+"}"#, 1);
     far.publish_with("in/b", r#"{"to":"too/deep"}"#, QOS_1, &prop::user("unit", "C"));
     site.await_count("rejected", 2);
     site.broker.restart();
