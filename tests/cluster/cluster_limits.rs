@@ -257,6 +257,12 @@ fn every_node_lists_the_dropped_messages_of_all_nodes() {
     publish_undelivered(&nodes[1], "again", 1);
     nodes[0]
         .eventually("the next dropped message is listed", |node| list(node, "")["totalCount"] == 1);
+
+    // More rows than Redis gets in one command.
+    let mut client = Client::connect(&nodes[1], &Connect::v5("many"));
+    let publish = |topic| wire::publish(Level::V5, 0, format!("nobody/{topic}"), 0, &[], "m");
+    client.send(&Vec::from_iter((0..1200).flat_map(publish)));
+    nodes[0].eventually("each has a row", |node| list(node, "")["totalElements"] == 1201);
 }
 
 /// QUO-1, QUO-10: the publishers of three nodes together send at twice the rate of the quota, while

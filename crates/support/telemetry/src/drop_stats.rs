@@ -8,6 +8,7 @@
 //! old) are *unattributed*: they are counted in rows with an empty client and topic. Unless
 //! [`clear`] or [`restore`] was called, the sum of all rows is the metric `droppedMsgs_total`.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::LazyLock;
@@ -285,17 +286,10 @@ impl DropTable {
         if self.rows.len() <= ROWS_MAX {
             return;
         }
-        let mut times: Vec<u64> = self.rows.values().map(|totals| totals.last_ms).collect();
-        let surplus = self.rows.len() - ROWS_MAX * 9 / 10;
-        let (older, &mut cutoff_ms, _) = times.select_nth_unstable(surplus - 1);
-        // Many rows can have a `last_ms` equal to the cutoff. Remove only as many of them as
-        // needed.
-        let mut ties_to_remove = 1 + older.iter().filter(|time_ms| **time_ms == cutoff_ms).count();
-        self.rows.retain(|_, totals| {
-            let is_removed_tie = totals.last_ms == cutoff_ms && ties_to_remove > 0;
-            ties_to_remove -= usize::from(is_removed_tie);
-            totals.last_ms >= cutoff_ms && !is_removed_tie
-        });
+        // Removing them in place would leave tombstones, and the table would double to make room.
+        let (mut rows, kept) = (Vec::from_iter(self.rows.drain()), ROWS_MAX * 9 / 10);
+        rows.select_nth_unstable_by_key(kept, |(_, totals)| Reverse(totals.last_ms));
+        self.rows.extend(rows.into_iter().take(kept));
     }
 
     /// Returns rows that changed at `from_ms` or later. With `include_empty`, this includes rows of
@@ -515,6 +509,16 @@ mod tests {
         table.remove_surplus();
         assert_eq!(table.rows.len(), ROWS_MAX * 9 / 10);
         assert!(table.rows.contains_key(&key(ROWS_MAX + 49)) && !table.rows.contains_key(&key(0)));
+    }
+
+    #[test]
+    fn a_full_table_does_not_grow() {
+        let mut table = DropTable::default();
+        for client in 0..5 * ROWS_MAX {
+            table.add(key(client), 1, client as u64);
+            table.remove_surplus();
+        }
+        assert!(table.rows.capacity() < ROWS_MAX * 3 / 2, "{}", table.rows.capacity());
     }
 
     /// MET-2.

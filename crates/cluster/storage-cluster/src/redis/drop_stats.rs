@@ -39,28 +39,38 @@ impl ClusterDropStats {
 
     /// Stores this node's rows. Returns whether another node has deleted all rows since the
     /// previous call.
+    ///
+    /// Sends one command's rows at a time. The whole table would delay the other calls on the
+    /// connection, whose buffer would also keep that size.
     async fn put_rows(
         &self,
         replace_all: bool,
         rows: &[DropStatsRow],
     ) -> Result<bool, StorageError> {
-        let own_key = self.node_key(&self.node);
-        let mut commands = Pipeline::new();
-        commands.get(self.keys.key(DELETIONS_KEY));
+        let (mut first, mut chunks) = (Pipeline::new(), rows.chunks(ROWS_PER_COMMAND));
+        first.get(self.keys.key(DELETIONS_KEY));
         if replace_all {
-            commands.del(&own_key).ignore();
+            first.del(self.node_key(&self.node)).ignore();
         }
-        for chunk in rows.chunks(ROWS_PER_COMMAND) {
-            commands.cmd("HSET").arg(&own_key).arg(chunk).ignore();
+        if let Some(chunk) = chunks.next() {
+            self.add_rows(&mut first, chunk);
         }
-        if replace_all || !rows.is_empty() {
-            commands.sadd(self.keys.key(NODES_KEY), &self.node).ignore();
-            commands.expire(&own_key, EXPIRY_S).ignore();
+        let (deletions,): (Option<u64>,) = self.keys.run(&first).await?;
+        for chunk in chunks {
+            let mut commands = Pipeline::new();
+            self.add_rows(&mut commands, chunk);
+            let () = self.keys.run(&commands).await?;
         }
-        let (deletions,): (Option<u64>,) = self.keys.run(&commands).await?;
         let deletions = deletions.unwrap_or(0);
         let previous = self.deletions.swap(deletions, Ordering::Relaxed);
         Ok(previous != UNKNOWN && previous != deletions)
+    }
+
+    fn add_rows(&self, commands: &mut Pipeline, rows: &[DropStatsRow]) {
+        let own_key = self.node_key(&self.node);
+        commands.cmd("HSET").arg(&own_key).arg(rows).ignore();
+        commands.sadd(self.keys.key(NODES_KEY), &self.node).ignore();
+        commands.expire(&own_key, EXPIRY_S).ignore();
     }
 
     async fn rows_of_others(&self) -> Result<Vec<DropStatsRow>, StorageError> {
