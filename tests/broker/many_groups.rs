@@ -44,10 +44,6 @@ fn payloads_written(broker: &Broker) -> usize {
     broker.metric("publishLogAppendedBytes_total").unwrap() as usize / PAYLOAD_BYTES
 }
 
-fn format(broker: &Broker) -> String {
-    fs::read_to_string(broker.data().join("FORMAT")).unwrap()
-}
-
 #[test]
 fn every_group_gets_a_large_message_after_a_restart() {
     let mut broker = Broker::start();
@@ -91,29 +87,37 @@ fn a_message_is_not_written_again_when_members_return_it() {
     }
 }
 
-#[test]
-fn the_format_changes_only_for_many_groups_and_follows_the_backup() {
-    let mut broker = operator::setup().start();
-    let mut member = join(&broker, &session("member"), 3);
-    publish(&broker, "t", &payload());
-    (0..3).for_each(|_| _ = member.recv_and_ack());
-    member.disconnect();
-    assert!(format(&broker).starts_with("1 "), "earlier releases can still open the folder");
+mod embedded {
+    use super::*;
 
-    join(&broker, &session("member"), GROUPS).disconnect();
-    publish(&broker, "t", &payload());
-    broker.eventually("the format changes", |broker| format(broker).starts_with("3 "));
-    let file = broker.folder().join("backup");
-    succeeds(&back_up(&broker, &file));
-    restart_from(&file, &mut broker);
-    assert!(format(&broker).starts_with("3 "));
+    fn format(broker: &Broker) -> String {
+        fs::read_to_string(broker.data().join("FORMAT")).unwrap()
+    }
 
-    broker.stop();
-    fs::write(broker.data().join("FORMAT"), "damaged").unwrap();
-    succeeds(&repair(&broker.data(), &[]));
-    broker.start_again();
-    assert!(format(&broker).starts_with("3 "));
-    expect_a_copy_for_each_group(&mut Client::connect(&broker, &session("member")));
+    #[test]
+    fn the_format_changes_only_for_many_groups_and_follows_the_backup() {
+        let mut broker = operator::setup().start();
+        let mut member = join(&broker, &session("member"), 3);
+        publish(&broker, "t", &payload());
+        (0..3).for_each(|_| _ = member.recv_and_ack());
+        member.disconnect();
+        assert!(format(&broker).starts_with("1 "), "earlier releases can still open the folder");
+
+        join(&broker, &session("member"), GROUPS).disconnect();
+        publish(&broker, "t", &payload());
+        broker.eventually("the format changes", |broker| format(broker).starts_with("3 "));
+        let file = broker.folder().join("backup");
+        succeeds(&back_up(&broker, &file));
+        restart_from(&file, &mut broker);
+        assert!(format(&broker).starts_with("3 "));
+
+        broker.stop();
+        fs::write(broker.data().join("FORMAT"), "damaged").unwrap();
+        succeeds(&repair(&broker.data(), &[]));
+        broker.start_again();
+        assert!(format(&broker).starts_with("3 "));
+        expect_a_copy_for_each_group(&mut Client::connect(&broker, &session("member")));
+    }
 }
 
 #[cfg(target_os = "linux")]
