@@ -78,12 +78,15 @@ fn the_history_of_a_quiet_tenant_survives(noise: impl Fn(&Site<'_>)) {
     set_history(&operator, &json!({ "maxBytes": 2 << 20 }));
     let [quiet, noisy] = ["quiet", "noisy"].map(|name| Site::create(&nodes, name, &json!({})));
     publish(&mut quiet.connect(0, "publisher"), "t", 10);
-    noise(&noisy);
     let found = |operator: &Operator, filter: &str| {
         let page = operator.get(&format!("/api/messages?topicFilter={filter}")).ok();
         page["data"].as_array().unwrap().len()
     };
-    nodes[0].eventually("the shared history has moved on", |_| found(&operator, "%2B/t") == 0);
+    // A cluster's history can begin only at a bookmark, and one round may end before the next.
+    nodes[0].eventually("the shared history has moved on", |_| {
+        noise(&noisy);
+        found(&operator, "%2B/t") == 0
+    });
     for client in ["before a restart", "after it"] {
         assert_eq!(found(&Operator::login(&nodes[0]), "quiet/%23"), 10);
         let mut reader = Site::existing(&nodes, "quiet").connect(0, client);
