@@ -12,7 +12,10 @@ const PUBLISHERS: usize = 4;
 const PAST_MESSAGES: usize = 1_000_000;
 /// The replayed messages take more than 100 MiB.
 const TOPIC_PADDING: usize = 100;
-const MAX_GROWTH_KIB: u64 = 24 << 10;
+/// Of ten. They fill the cache of a cluster's history, which holds 48 MiB.
+const WARM_UP_PARTS: usize = 4;
+/// 3 MiB for each further part.
+const MAX_GROWTH_KIB: u64 = 18 << 10;
 
 pub fn run(nodes: &[Broker]) {
     set_history(&prepare(nodes), &json!({ "maxBytes": 1 << 30 }));
@@ -60,6 +63,6 @@ pub fn run(nodes: &[Broker]) {
     receive(publish(1) - PAST_MESSAGES);
     client.expect_silence(Duration::from_millis(500));
     assert_eq!(next, [published; PUBLISHERS]);
-    // The first fifth fills the caches.
-    assert!(memory[2..].iter().all(|kib| *kib < memory[1] + MAX_GROWTH_KIB), "{memory:?} KiB");
+    let limit = memory[WARM_UP_PARTS - 1] + MAX_GROWTH_KIB;
+    assert!(memory[WARM_UP_PARTS..].iter().all(|kib| *kib < limit), "{memory:?} KiB");
 }
