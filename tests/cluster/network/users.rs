@@ -29,6 +29,20 @@ fn application(node: &Broker, name: &str) -> Client {
     client
 }
 
+/// A search can return empty pages before its first result.
+fn finds_something(operator: &Operator, path: &str) -> bool {
+    let mut response = operator.get(path);
+    while response.status == 200 {
+        let page = response.ok();
+        match page["nextCursor"].as_str() {
+            _ if page["data"][0].is_object() => return true,
+            Some(cursor) => response = operator.get(&format!("{path}&cursor={cursor}")),
+            None => break,
+        }
+    }
+    false
+}
+
 impl Users {
     pub(super) fn new(stage: &Stage) -> Self {
         let (node, servers) = (&stage.nodes[0], stage.services.kafka());
@@ -98,10 +112,7 @@ impl Users {
             ("the history", format!("/api/messages?publisher={text}")),
             ("events", format!("/api/client-events?clientId={text}")),
         ] {
-            node.eventually(user, |_| {
-                let response = operator.get(&path);
-                response.status == 200 && response.ok()["data"][0].is_object()
-            });
+            node.eventually(user, |_| finds_something(&operator, &path));
             done(user);
         }
         let mut missing: Vec<_> = (0..keys).map(|key| format!("in/{key}")).collect();
