@@ -4,7 +4,7 @@
 //! Each deletion is a row of the settings table, which earlier releases ignore. It contains no
 //! secret, and only digests of the client's names.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
@@ -82,25 +82,19 @@ impl Deletion {
     }
 }
 
-/// The deletions by the two parts of their rows' keys.
+/// The deletions by their rows' keys, without the prefix.
 #[derive(Debug, Default)]
-pub(crate) struct Deletions(RwLock<HashMap<String, BTreeMap<String, Arc<Deletion>>>>);
+pub(crate) struct Deletions(RwLock<BTreeMap<String, Arc<Deletion>>>);
 
 impl Deletions {
     /// Applies a row of the settings table. Ignores rows that belong to other components.
     pub(crate) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix(ROW_PREFIX));
-        let Some((client, owner)) = key.and_then(|key| key.split_once('/')) else { return Ok(()) };
-        let deletion = value.map(|value| decode(value, "deleted credential")).transpose()?;
-        let mut all = self.0.write();
-        let of_client = all.entry(client.into()).or_default();
-        match deletion {
-            Some(deletion) => of_client.insert(owner.into(), Arc::new(deletion)),
-            None => of_client.remove(owner),
+        let Some(key) = key.filter(|key| key.contains('/')) else { return Ok(()) };
+        match value.map(|value| decode(value, "deleted credential")).transpose()? {
+            Some(deletion) => self.0.write().insert(key.into(), Arc::new(deletion)),
+            None => self.0.write().remove(key),
         };
-        if of_client.is_empty() {
-            all.remove(client);
-        }
         Ok(())
     }
 
@@ -122,12 +116,14 @@ impl Deletions {
     }
 
     fn of_client(&self, client: &str) -> Vec<Arc<Deletion>> {
-        self.0.read().get(client).into_iter().flat_map(BTreeMap::values).cloned().collect()
+        // `0` is the character after `/`.
+        let keys = format!("{client}/")..format!("{client}0");
+        self.0.read().range(keys).map(|(_, deletion)| Arc::clone(deletion)).collect()
     }
 
     /// The rows that bring the number of deletions below the limit.
     pub(crate) fn tombstones_for_excess(&self) -> Vec<Row> {
-        let mut all = Vec::from_iter(self.0.read().values().flat_map(BTreeMap::values).cloned());
+        let mut all = Vec::from_iter(self.0.read().values().cloned());
         if all.len() <= DELETIONS {
             return Vec::new();
         }
