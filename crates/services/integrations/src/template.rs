@@ -20,6 +20,7 @@ enum TemplatePart {
 pub(crate) enum Escape {
     No,
     /// Like `No`, but a missing or empty value is an error.
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only for Kafka's topics"))]
     Required,
     Json,
     Url,
