@@ -12,10 +12,7 @@ const PUBLISHERS: usize = 4;
 const PAST_MESSAGES: usize = 1_000_000;
 /// The replayed messages take more than 100 MiB.
 const TOPIC_PADDING: usize = 100;
-/// Of ten. They fill the cache of a cluster's history, which holds 48 MiB.
-const WARM_UP_PARTS: usize = 4;
-/// 3 MiB for each further part.
-const MAX_GROWTH_KIB: u64 = 18 << 10;
+const MAX_GROWTH_KIB_PER_PART: u64 = 3 << 10;
 
 pub fn run(nodes: &[Broker]) {
     set_history(&prepare(nodes), &json!({ "maxBytes": 1 << 30 }));
@@ -63,6 +60,8 @@ pub fn run(nodes: &[Broker]) {
     receive(publish(1) - PAST_MESSAGES);
     client.expect_silence(Duration::from_millis(500));
     assert_eq!(next, [published; PUBLISHERS]);
-    let limit = memory[WARM_UP_PARTS - 1] + MAX_GROWTH_KIB;
-    assert!(memory[WARM_UP_PARTS..].iter().all(|kib| *kib < limit), "{memory:?} KiB");
+    // The first parts fill the caches. That of a cluster's history holds 48 MiB.
+    let (warm_up, rest) = memory.split_at(if nodes.len() > 1 { 4 } else { 2 });
+    let limit = warm_up[warm_up.len() - 1] + MAX_GROWTH_KIB_PER_PART * rest.len() as u64;
+    assert!(rest.iter().all(|kib| *kib < limit), "{memory:?} KiB");
 }
