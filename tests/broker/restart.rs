@@ -3,8 +3,9 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use sluice_harness::services::on_cluster;
 use sluice_harness::support::wire::{QOS_1, QOS_2};
-use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
+use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -177,6 +178,13 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
     for round in 1..=6 {
         let mut client = Client::connect(&broker, &connect);
         let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+        if on_cluster() {
+            // CONNACK does not wait for the old messages. One that a cluster evicts before it is
+            // sent again counts as dropped (docs/decisions/017).
+            let marker = next.to_string();
+            publisher.publish("t", &marker, 1);
+            client.wait_for(|it| matches!(it, Packet::Publish(it) if it.payload() == marker));
+        }
         let ids: Vec<u16> = (0..PER_ROUND).map(|_| publisher.fresh_id()).collect();
         let packet = |(number, id): (usize, &u16)| {
             wire::publish(Level::V5, QOS_1, "t", *id, &[], number.to_string())

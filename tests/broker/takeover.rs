@@ -360,8 +360,8 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
                     client.try_send(&wire::DISCONNECT);
                     client.expect_close();
                 }
-                // Earlier connections with this client ID are still waiting for the session.
-                Packet::Connack { code: 0x88, .. } => return false,
+                // Other connections with this client ID are still waiting for the session.
+                Packet::Connack { code: 0x88 | 0x89, .. } => return false,
                 other => panic!("CONNECT was answered with {other:?}"),
             }
         }
@@ -407,9 +407,11 @@ fn two_clients_competing_for_an_id_do_not_affect_others() {
     let broker = Broker::start();
     let mut healthy = Client::connect(&broker, &Connect::v5("healthy"));
     healthy.subscribe("healthy", 1);
+    // The periodic check may report the duplicate ID, in one series for all clients.
+    let is_counted = |line: &&str| !line.starts_with('#') && !line.starts_with("sluiceProblems{");
     let series = |broker: &Broker| {
         let page = broker.scrape();
-        page.lines().filter(|line| !line.starts_with('#')).count()
+        page.lines().filter(is_counted).count()
     };
     healthy.publish("healthy", "before", 1);
     healthy.recv_and_ack();
