@@ -180,7 +180,8 @@ impl Connector {
         // The claims of one client run one by one, and must not hold many permits meanwhile.
         let permit = Some(permit).filter(|_| !self.order.has_claim(&client_id));
         let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
-            Ok(_guard) => {
+            Ok(None) => return Err(ConnectError::Busy),
+            Ok(Some(_guard)) => {
                 let admitted = self.registry.quotas().admit_client(&client_id);
                 let _reserved = admitted.map_err(ConnectError::Quota)?;
                 self.claim_exclusively(request, connack, deadlines).await

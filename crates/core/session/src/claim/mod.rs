@@ -12,7 +12,7 @@
 pub(crate) mod admission;
 pub(crate) mod cluster;
 pub(crate) mod connect;
-mod order;
+pub(crate) mod order;
 pub(crate) mod ownership;
 pub(crate) mod protocol;
 mod queue;

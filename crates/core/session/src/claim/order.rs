@@ -3,16 +3,27 @@
 //! Without this ordering, a concurrent claim could succeed in the meantime, and all waiting claims
 //! would have to start over and wait for the new connection.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
-/// A fair mutex for each client ID that has a claim in progress.
+/// Each waiting claim holds a connection, so a client that reconnects in a tight loop could
+/// otherwise use up `listener.max_connections`.
+pub(crate) const MAX_WAITING: usize = 64;
+
+/// A line for each client ID that has a claim in progress.
 #[derive(Debug, Default)]
-pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
+pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Line, ahash::RandomState>>);
+
+#[derive(Debug, Default)]
+struct Line {
+    mutex: Arc<AsyncMutex<()>>,
+    /// The last claims that had to wait. A claim gives up when its sender is dropped.
+    latest: VecDeque<oneshot::Sender<()>>,
+}
 
 /// Exists while a claim waits or runs. Dropping it lets the next claim proceed.
 #[derive(Debug)]
@@ -27,26 +38,44 @@ impl ClaimOrder {
         self.0.lock().contains_key(client_id)
     }
 
-    /// Waits for the claims before this one. Cancel safe: yes.
-    pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
+    /// Waits for the claims before this one. Returns `None` if [`MAX_WAITING`] later claims arrive
+    /// meanwhile, which would displace this one anyway. Cancel safe: yes.
+    pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimGuard<'a>> {
         // Create the guard first, so that it is dropped last if the wait is cancelled. The guard
         // can only remove the map entry after this function's reference to the mutex is gone.
         let mut guard = ClaimGuard { claim_order: self, client_id, held: None };
-        let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
-        guard.held = Some(mutex.lock_owned().await);
-        guard
+        let (mutex, overtaken) = {
+            let mut lines = self.0.lock();
+            let line = lines.entry(client_id.clone()).or_default();
+            if let Ok(held) = Arc::clone(&line.mutex).try_lock_owned() {
+                guard.held = Some(held);
+                return Some(guard);
+            }
+            if line.latest.len() == MAX_WAITING {
+                line.latest.pop_front();
+            }
+            let (sender, overtaken) = oneshot::channel();
+            line.latest.push_back(sender);
+            (Arc::clone(&line.mutex), overtaken)
+        };
+        guard.held = Some(tokio::select! {
+            biased;
+            held = mutex.lock_owned() => held,
+            _ = overtaken => return None,
+        });
+        Some(guard)
     }
 }
 
 impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
-        let mut mutexes = self.claim_order.0.lock();
+        let mut lines = self.claim_order.0.lock();
         // Release the reference before counting. Otherwise, two guards that are dropped at the same
         // time could each count the other, and neither would remove the entry.
         self.held = None;
         // If only the map refers to the mutex, nobody is waiting.
-        if mutexes.get(self.client_id).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
-            mutexes.remove(self.client_id);
+        if lines.get(self.client_id).is_some_and(|line| Arc::strong_count(&line.mutex) == 1) {
+            lines.remove(self.client_id);
         }
     }
 }

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::cluster_support::{Cluster, QUIET_PERIOD};
 use super::support::*;
 use crate::claim::admission::MIN_LIMIT;
+use crate::claim::order::MAX_WAITING;
 use crate::testing::{Node, config};
 
 const STEP: Duration = Duration::from_millis(100);
@@ -71,6 +72,27 @@ async fn a_waiting_connect_never_displaces_a_later_one() {
         second.send(PINGREQ, &[]).await;
         second.expect(PINGRESP).await;
     }
+}
+
+/// TKO-7: the older attempts are refused while the storage is still blocked, and the last one wins.
+#[tokio::test(start_paused = true)]
+async fn a_client_that_reconnects_in_a_loop_holds_few_connections() {
+    let (node, storage) = Cluster::new().load("node").await;
+    node.sessions.start();
+    storage.block(&[Traffic::ControlWrites]);
+    let mut attempts = Vec::new();
+    for _ in 0..4 * MAX_WAITING {
+        attempts.push(begin(&node, "device").await);
+        sleep(STEP / 100).await;
+    }
+    for attempt in &mut attempts[1..3 * MAX_WAITING] {
+        assert_eq!(reason(attempt).await, ReasonCode::ServerBusy as u8);
+    }
+    storage.block(&[]);
+    let last = attempts.last_mut().unwrap();
+    assert_eq!(reason(last).await, 0);
+    last.send(PINGREQ, &[]).await;
+    last.expect(PINGRESP).await;
 }
 
 #[tokio::test(start_paused = true)]
