@@ -16,7 +16,8 @@ use crate::error::BoxError;
 const CLUSTER_EVENT_INTERVAL: u32 = 7;
 
 /// Runs the broker until the process receives SIGINT or SIGTERM. Ends the process if the shutdown
-/// misses its deadline. `config` was read from `file`, which SIGHUP reads again.
+/// misses its deadline, and otherwise the caller must end it. `config` was read from `file`, which
+/// SIGHUP reads again.
 pub fn run(
     config: Config,
     file: Option<PathBuf>,
@@ -32,11 +33,12 @@ pub fn run(
     let runtime = builder.enable_all().build()?;
     task::set_exit_on_essential_panic(true);
     let result = runtime.block_on(run_until_signal(config, file, backups));
-    // While the runtime shuts down, a task can panic because a task that it waits for is cancelled.
-    // This must not turn a clean shutdown into a failure.
+    // The broker has been dropped, so a task that outlives it may miss one that it waits for. This
+    // must not turn a clean shutdown into a failure.
     task::set_exit_on_essential_panic(false);
-    // After a signal during startup, a thread may still be waiting for Kafka.
-    runtime.shutdown_background();
+    // The runtime ends with the process. Shutting it down would wait for threads that wait for
+    // Kafka, and make those panic that still use a timer, such as a backup's.
+    std::mem::forget(runtime);
     result
 }
 
