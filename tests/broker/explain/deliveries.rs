@@ -94,8 +94,11 @@ mod long {
             // Gaps whose causes have the same times would be one.
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
-        let answer = ask(&broker, &Operator::login(&broker), "clientId=pump");
-        // The timeline leaves out some of so many subscriptions.
+        let (operator, mut answer) = (Operator::login(&broker), Value::Null);
+        broker.eventually("the timeline says that it leaves out subscriptions", |broker| {
+            answer = ask(broker, &operator, "clientId=pump");
+            answer["summary"].to_string().contains("may be missing")
+        });
         assert_eq!(
             answer["summary"],
             "pump got 0 of 25005 messages on t; 25005 missed. Denied subscriptions may be missing."
