@@ -136,7 +136,8 @@ impl LeaseSender<'_> {
         {
             match (self.send_lease(&lease), lease.packet_id) {
                 (SendOutcome::Sent, Some(id)) => self.leases.add_in_flight(id, group, lease.number),
-                (SendOutcome::Denied, _) if !lease.is_resumed => {
+                // Also a resumed lease, because a crash may have undone its decline.
+                (SendOutcome::Denied, _) => {
                     self.leases.finish(group, lease.number, LeaseEnd::Decline);
                 }
                 (outcome, _) => {

@@ -96,6 +96,10 @@ impl Member {
     }
 
     fn page(&self, numbers: Range<u64>, qos: QoS, bytes: usize) {
+        self.page_of(numbers, qos, bytes, false);
+    }
+
+    fn page_of(&self, numbers: Range<u64>, qos: QoS, bytes: usize, is_resumed: bool) {
         let lease = |number| Lease {
             number,
             message: MessageRef::new(batch_with_payload(1, qos, false, bytes), 0),
@@ -103,7 +107,7 @@ impl Member {
             packet_id: Some(id(number)),
             subscription_id: None,
             expires_at_ms: None,
-            is_resumed: false,
+            is_resumed,
             has_pubrec: false,
         };
         let (leases, end) = (numbers.clone().map(lease).collect(), numbers.end);
@@ -223,14 +227,22 @@ async fn many_groups_get_distinct_ids_and_give_them_back() {
     assert_eq!(member.outbox.state.lock().ids.taken(), 1024, "the credit of the remaining group");
 }
 
-/// ACL-1.
+/// ACL-1. A crash can undo a decline, and then the lease is resumed.
 #[tokio::test]
 async fn forbidden_leases_are_declined() {
-    let member =
-        Member::new(OutboxSettings { permissions: Some(Arc::new(|_, _| false)), ..settings(2) });
-    member.page(1..4, QoS::ExactlyOnce, 4);
-    assert_eq!(member.requests(), [MemberRequest::Decline(vec![1, 2, 3])]);
-    assert_eq!(member.outbox.buffered(), 0);
+    for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+        for is_resumed in [false, true] {
+            let denied =
+                OutboxSettings { permissions: Some(Arc::new(|_, _| false)), ..settings(2) };
+            let member = Member::joining(denied, true);
+            member.joined("g", 1, 1..if is_resumed { 4 } else { 1 });
+            member.requests();
+            member.page_of(1..4, qos, 4, is_resumed);
+            let declined = [MemberRequest::Decline(vec![1, 2, 3])];
+            assert_eq!(member.requests(), declined, "{qos:?}, resumed: {is_resumed}");
+            assert_eq!(member.outbox.buffered(), 0);
+        }
+    }
 }
 
 #[tokio::test]
