@@ -45,6 +45,7 @@ mod script;
 mod shared_writer;
 mod shortages;
 mod spread_group;
+mod starting;
 mod subscriber;
 mod trace;
 mod will_client;

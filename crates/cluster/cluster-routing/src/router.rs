@@ -108,7 +108,7 @@ impl Router {
     /// Starts the tasks, and waits until the retained table is up to date. Call this after the node
     /// has joined, and before it accepts clients.
     pub async fn start(&self) -> Result<(), StorageError> {
-        let bounds = self.0.node.control.services().logs.bounds(LogId::RETAINED).await?;
+        let bounds = self.0.node.retained.bounds_when_available().await?;
         let reader = self.0.retained_reader.lock().take();
         if let Some(reader) = reader {
             self.0.receiver.start();

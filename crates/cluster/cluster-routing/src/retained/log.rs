@@ -74,6 +74,19 @@ impl RetainedLog {
         }
     }
 
+    /// Waits through an outage of Kafka.
+    pub(crate) async fn bounds_when_available(&self) -> Result<Bounds, StorageError> {
+        loop {
+            match self.control.services().logs.bounds(LogId::RETAINED).await {
+                Err(error @ StorageError::Unavailable(_)) => {
+                    tracing::info!(%error, "cannot read the retained log; will retry");
+                }
+                answer => return answer,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Waits for every record that was stored before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), StorageError> {
         self.wait_for(self.control.services().logs.bounds(LogId::RETAINED).await?).await;
