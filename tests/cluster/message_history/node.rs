@@ -28,6 +28,13 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) async fn start(kafka: &Kafka, run: u64, policy: HistoryPolicy) -> Self {
+        let node = Self::join(kafka, run, policy).await;
+        node.work().await;
+        node
+    }
+
+    /// The node deletes nothing before [`Self::work`].
+    pub(super) async fn join(kafka: &Kafka, run: u64, policy: HistoryPolicy) -> Self {
         let cache = Servers::with_record_limit(run, 1 << 20).connect().services().cache;
         let services = Services { logs: kafka.logs(), tables: kafka.tables(), cache };
         let mut settings = Settings::new("node", RunId::new(run), kafka.layout());
@@ -40,8 +47,11 @@ impl Node {
         let cluster = Cluster::open(services, topics, routing, settings).await.unwrap();
         let stores = cluster.stores(Arc::clone(&unlimited), unlimited);
         stores.history.set_policy(policy);
-        cluster.for_sessions().2.await.unwrap();
         Self { cluster, stores }
+    }
+
+    pub(super) async fn work(&self) {
+        self.cluster.for_sessions().2.await.unwrap();
     }
 
     /// The topic of each message is its number. The publishers take turns.

@@ -16,10 +16,11 @@ use crate::kafka_logs::settings;
 const MAX_BYTES: u64 = 8 << 20;
 
 async fn start(kafka: &Kafka, run: u64) -> Node {
-    let node = Node::start(kafka, run, HistoryPolicy { max_bytes: MAX_BYTES, ..policy() }).await;
+    let node = Node::join(kafka, run, HistoryPolicy { max_bytes: MAX_BYTES, ..policy() }).await;
     let exists = |name: &str| ["quiet", "busy", "noisy"].contains(&name).then_some(u64::MAX);
     let directory = TenantDirectory { has_tenants: Box::new(|| true), quota: Box::new(exists) };
     node.stores.queues.session.tenant_storage().unwrap().set_directory(directory);
+    node.work().await;
     node
 }
 
