@@ -16,7 +16,7 @@ use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security}
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::authentication::{Authenticated, Refusal, authenticate, peer_identity};
@@ -221,11 +221,7 @@ impl Handshakes {
         connack.properties.assigned_client_id = needs_id.then(|| own_id.to_string());
 
         // Steps 8 to 11: claim the session, and put CONNACK into the outbox.
-        let gone = async {
-            sleep(HALF_CLOSE_GRACE).await;
-            stream.abandoned().await;
-        };
-        let turn = self.connector.wait_for_turn(&request, gone).await;
+        let turn = self.connector.wait_for_turn(&request, stream.abandoned()).await;
         let turn = turn.map_err(explain_failed_claim).map_err(in_mount)?;
         // The node may have begun to stop meanwhile.
         self.check_limits(&connect).map_err(in_mount)?;

@@ -37,19 +37,21 @@ async fn reason(client: &mut Client) -> u8 {
 /// KAL-6.
 #[tokio::test(start_paused = true)]
 async fn a_waiting_connect_writes_nothing_if_its_client_has_gone() {
-    let (node, storage) = Cluster::new().load("node").await;
-    node.sessions.start();
-    storage.block(&[Traffic::ControlWrites]);
-    let mut clients = crowd(&node, "early").await;
-    drop(crowd(&node, "gone").await);
-    clients.extend(crowd(&node, "patient").await);
-    sleep(20 * STEP).await;
-    storage.block(&[]);
-    for client in &mut clients {
-        assert_eq!(reason(client).await, 0);
+    for wait in [Duration::ZERO, 20 * STEP] {
+        let (node, storage) = Cluster::new().load("node").await;
+        node.sessions.start();
+        storage.block(&[Traffic::ControlWrites]);
+        let mut clients = crowd(&node, "early").await;
+        drop(crowd(&node, "gone").await);
+        clients.extend(crowd(&node, "patient").await);
+        sleep(wait).await;
+        storage.block(&[]);
+        for client in &mut clients {
+            assert_eq!(reason(client).await, 0);
+        }
+        sleep(QUIET_PERIOD).await;
+        assert_eq!(node.components().engine.count(), clients.len() as u64);
     }
-    sleep(QUIET_PERIOD).await;
-    assert_eq!(node.components().engine.count(), clients.len() as u64);
 }
 
 /// The client has given up its first socket, but the node has not noticed.
