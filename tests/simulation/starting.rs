@@ -34,7 +34,8 @@ async fn start_with_outage(blocked: &'static [Traffic], after: Duration) -> Dura
     let config = Scenario::new(&mut rng).config;
     let shape = ClusterShape { delay: DELAY, ..ClusterShape::default() };
     let (storage, stores) = ClusterNode::open(&Servers::new(1), &config, &shape, &mut rng).await;
-    let loaded = Node::load(&config, &stores, Some(storage.cluster.for_sessions())).unwrap();
+    let loaded = Node::load(&config, &stores, Some(storage.cluster.for_sessions()));
+    let loaded = loaded.expect("an empty cluster can be loaded");
     let began = Instant::now();
     let start = async { (loaded.start().await, began.elapsed()) };
     let outage = async {
