@@ -135,7 +135,7 @@ impl Receiver {
             let (mut messages, mut rejected, mut pending) = (Vec::new(), Vec::new(), Vec::new());
             let decoded = reader.handle_buffered(|packet| {
                 let PendingAck { message, ack } =
-                    self.handle(packet, &mut unreleased, inbox, replay, replacements);
+                    self.handle(packet, &mut unreleased, inbox, &messages, replay, replacements);
                 let has_message = matches!(message, Ok(Some(_)));
                 match message {
                     Ok(message) => messages.extend(message),
@@ -147,6 +147,9 @@ impl Receiver {
             if !rejected.is_empty() {
                 inbox.reject(rejected).await.map_err(BridgeError::NotStored)?;
             }
+            let may_have_crossed = self.sync.is_some()
+                && !replacements.has_ended()
+                && messages.iter().any(|it| it.retain && self.topics.is_two_way(&it.topic));
             // After an error, the connection ends, and the other broker sends the unstored messages
             // again. They must not count as duplicates then.
             let Published { outcomes, error } = inbox.publish(messages).await;
@@ -167,6 +170,10 @@ impl Receiver {
             // time, so the messages after them would never be stored.
             let written = reader.connection().write(&acks).await;
             result.and(written)?;
+            if may_have_crossed {
+                // An echo in the next read is compared with these messages.
+                inbox.wait_for_retained().await;
+            }
             reader.read().await?;
         }
     }
@@ -176,6 +183,7 @@ impl Receiver {
         packet: Incoming<'_>,
         unreleased: &mut HashSet<PacketId>,
         inbox: &dyn Inbox,
+        unstored: &[ReceivedMessage],
         replay: &Replay,
         replacements: &Replacements<'_>,
     ) -> PendingAck {
@@ -187,8 +195,11 @@ impl Receiver {
                     is_witness || qos_2_id.is_some_and(|id| unreleased.contains(&id));
                 let is_in_replay = publish.retain && !replacements.has_ended();
                 let is_old = publish.retain && self.record_retained(&publish) && is_in_replay;
-                let message =
-                    if is_duplicate || is_old { Ok(None) } else { self.convert(&publish, inbox) };
+                let message = if is_duplicate || is_old {
+                    Ok(None)
+                } else {
+                    self.convert(&publish, inbox, unstored)
+                };
                 if is_in_replay {
                     match message.as_ref().ok().and_then(Option::as_ref) {
                         Some(new) if self.topics.state() == Some(new.topic.as_str()) => {}
@@ -218,13 +229,18 @@ impl Receiver {
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
     /// crossed this bridge, is skipped or dropped, or matches only filters that have been removed
     /// from the settings.
-    fn convert(&self, publish: &Publish<'_>, inbox: &dyn Inbox) -> Converted {
+    fn convert(
+        &self,
+        publish: &Publish<'_>,
+        inbox: &dyn Inbox,
+        unstored: &[ReceivedMessage],
+    ) -> Converted {
         let Some(rename) = self.topics.for_receiving(publish.topic) else { return Ok(None) };
         let converted = if self.converter.has_looped_back(publish) {
             let sync = self.sync.as_ref().filter(|_| publish.retain);
             let swapped = sync.zip(rename.apply(publish.topic).ok());
             Ok(swapped
-                .filter(|(sync, topic)| sync.has_swapped(inbox, topic, publish.payload))
+                .filter(|(sync, topic)| sync.has_swapped(inbox, unstored, topic, publish.payload))
                 .map(|(_, topic)| unchanged(publish, topic)))
         } else {
             self.inbound.convert(publish, rename)

@@ -18,7 +18,7 @@ use super::remote::RemoteBroker;
 use super::replay::Replay;
 use super::sender::Sender;
 use super::topics::Topics;
-use crate::{Inbox, Outcome, RetainedMessage};
+use crate::{Inbox, Outcome, ReceivedMessage, RetainedMessage};
 
 /// Queued messages can be sent after each group of this many topics.
 const TOPICS_PER_STEP: usize = 100;
@@ -144,10 +144,21 @@ impl RetainedSync {
     }
 
     /// Whether one of the bridge's own retained messages must be accepted when it comes back. That
-    /// is so if it has crossed a received one, and each has replaced the other.
-    pub(super) fn has_swapped(&self, inbox: &dyn Inbox, topic: &str, payload: &[u8]) -> bool {
+    /// is so if it has crossed a received one, and each has replaced the other. `unstored` are the
+    /// received messages that the inbox does not have yet.
+    pub(super) fn has_swapped(
+        &self,
+        inbox: &dyn Inbox,
+        unstored: &[ReceivedMessage],
+        topic: &str,
+        payload: &[u8],
+    ) -> bool {
         let is_replaced = |now: RetainedMessage| now.is_received && now.message.payload != payload;
-        self.topics.is_two_way(topic) && inbox.retained(topic).is_some_and(is_replaced)
+        self.topics.is_two_way(topic)
+            && match unstored.iter().rfind(|it| it.retain && it.topic == topic) {
+                Some(newest) => newest.payload != payload,
+                None => inbox.retained(topic).is_some_and(is_replaced),
+            }
     }
 
     async fn apply(

@@ -205,10 +205,44 @@ async fn a_message_that_is_too_large_is_acknowledged_and_skipped() {
     assert_eq!(*inbox.stored.lock(), [7_u8]);
 }
 
+/// The bridge's message has replaced a received one on the other broker, and the reverse here.
+#[tokio::test]
+async fn an_echo_replaces_the_retained_message_that_it_has_crossed() {
+    const PUBACK: [u8; 4] = [0x40, 2, 0, 1];
+    let received = [0x20, 3, 1, 0, 0, 0x33, 7, 0, 1, b't', 0, 1, 0, 1];
+    let mark = [b"\x26\0\x0dsluice-bridge\0\x06bridge".as_slice(), &[2]].concat();
+    let echo = [&[0x31, mark.len() as u8 + 4, 0, 1, b't', mark.len() as u8 - 1], &*mark].concat();
+    for is_one_read in [false, true] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let configuration = json!({ "clientConfiguration": {
+            "host": "127.0.0.1", "port": listener.local_addr().unwrap().port(),
+            "clientId": "bridge", "topics": [{"pattern": "t", "direction": "both"}],
+        }});
+        let target = open("MQTT", &configuration, &TargetRestrictions::default()).unwrap();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let (first, second) = if is_one_read { (&*echo, &[][..]) } else { (&[][..], &*echo) };
+            stream.write_all(&[&received, first].concat()).await.unwrap();
+            let mut sent = Vec::new();
+            while !sent.windows(4).any(|packet| packet == PUBACK) {
+                sent.push(stream.read_u8().await.unwrap());
+            }
+            stream.write_all(second).await.unwrap();
+            stream.shutdown().await.unwrap();
+            stream.read_to_end(&mut sent).await.ok();
+        };
+        let inbox = TestInbox::default();
+        tokio::join!(target.receive(&inbox, &[]).unwrap(), serve);
+        assert_eq!(*inbox.stored.lock(), [1_u8, 2], "in one read: {is_one_read}");
+    }
+}
+
 #[derive(Default)]
 struct TestInbox {
     /// The payloads of the stored messages, concatenated.
     stored: Mutex<Vec<u8>>,
+    /// The retained payload. It changes only when the bridge waits for that.
+    visible: Mutex<Option<u8>>,
     refuses_next: AtomicBool,
     refused_payload: Option<u8>,
 }
@@ -227,11 +261,13 @@ impl Inbox for TestInbox {
     }
 
     fn wait_for_retained(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+        Box::pin(async { *self.visible.lock() = self.stored.lock().last().copied() })
     }
 
     fn retained(&self, _topic: &str) -> Option<RetainedMessage> {
-        None
+        let message =
+            Message { payload: vec![(*self.visible.lock())?].into(), ..Message::default() };
+        Some(RetainedMessage { message, is_received: true })
     }
 
     fn retained_topics<'a>(&'a self, _filter: &'a str) -> TopicPages<'a> {
