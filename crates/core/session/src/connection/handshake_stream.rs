@@ -21,7 +21,7 @@ const CONNECT_BYTES: u32 = 128 << 10;
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
-/// within this time.
+/// within this time. If it would have to wait for its turn, that CONNACK is a refusal.
 pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// After the last packet, at most this many bytes are read and discarded before the socket is
