@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, Response};
+use sluice_harness::scenarios::browse::{column, search};
 use sluice_harness::support::wire::{DUP, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Start, Will, releases, wire,
@@ -20,8 +21,7 @@ fn change(admin: &Operator, body: &Value) -> Response {
 }
 
 fn topics(admin: &Operator) -> Vec<Value> {
-    let page = admin.get("/api/messages?oldestFirst=true").ok();
-    page["data"].as_array().unwrap().iter().map(|message| message["topic"].clone()).collect()
+    column(&search(&[admin], "oldestFirst=true"), "topic")
 }
 
 #[test]

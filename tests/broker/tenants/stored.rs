@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};
+use sluice_harness::scenarios::browse::search;
 use sluice_harness::scenarios::message_rules::set;
 use sluice_harness::scenarios::replay::cases::{replay, set_history};
 use sluice_harness::scenarios::tenant_quotas::{ALLOWED_LOG, Site};
@@ -79,7 +80,7 @@ fn the_history_of_a_quiet_tenant_survives(noise: impl Fn(&Site<'_>)) {
     let [quiet, noisy] = ["quiet", "noisy"].map(|name| Site::create(&nodes, name, &json!({})));
     publish(&mut quiet.connect(0, "publisher"), "t", 10);
     let found = |operator: &Operator, filter: &str| {
-        let page = operator.get(&format!("/api/messages?topicFilter={filter}")).ok();
+        let page = search(&[operator], &format!("topicFilter={filter}"));
         page["data"].as_array().unwrap().len()
     };
     // A cluster's history can begin only at a bookmark, and one round may end before the next.

@@ -34,8 +34,8 @@ pub fn flood(client: &mut Client, flags: u8, messages: impl Iterator<Item = (Str
     client.publish("done", "", 1);
 }
 
-/// Follows the cursor, asking the nodes in turn.
-fn search(nodes: &[&Operator], query: &str) -> Value {
+/// Follows the cursor, asking the nodes in turn. On a busy machine, any page can be empty.
+pub fn search(nodes: &[&Operator], query: &str) -> Value {
     let (mut found, mut cursor, mut progress) = (Vec::new(), String::new(), Some(0.0));
     for node in nodes.iter().cycle() {
         let page = node.get(&format!("/api/messages?{query}{cursor}")).ok();
