@@ -28,6 +28,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `split`, `sources` | lists that fit into a record; the detection of repeats |
+//! | `rounds` | work that many callers share |
 //! | `codec`, `record`, `notice` | the records of the logs, and of the downlink |
 //! | `past` | what the history needs to know about these records |
 //! | `resume` | where a reader continues after a saved position |
@@ -69,6 +70,7 @@ mod record;
 mod replay_order;
 mod resume;
 mod retained;
+mod rounds;
 mod router;
 mod shortage;
 mod sources;

@@ -3,30 +3,28 @@
 //! A node's table can be ahead of its downlink. A client with an earlier subscription would then
 //! get a value from the table, and older ones live afterwards.
 
-use std::sync::atomic::Ordering;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use sluice_cluster_services::LogId;
-use sluice_storage::{AtomicLogOffset, LogOffset};
-use tokio::sync::Mutex;
+use sluice_storage::LogOffset;
 
 use crate::dispatcher::Context;
 use crate::outboxes::Outboxes;
 use crate::record::Content;
+use crate::rounds::Rounds;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct ReplayOrder {
     /// The outboxes have the copies for the retained log up to here.
-    delivered: AtomicLogOffset,
-    /// Locked while a marker is on its way, so that replays share the next one.
-    asking: Mutex<()>,
+    delivered: Rounds,
 }
 
 impl ReplayOrder {
     pub(crate) fn may_be_ahead(&self, node: &Context) -> bool {
-        self.delivered.load(Ordering::Acquire) < node.retained.last_forward()
+        self.delivered.reached() < node.retained.last_forward()
     }
 
     /// Waits until the values that precede a subscription are in the table, and their live copies
@@ -34,16 +32,17 @@ impl ReplayOrder {
     pub(crate) async fn wait(&self, node: &Context, outboxes: &Outboxes, since: LogOffset) {
         node.retained.wait_for_control(since).await;
         let needed = node.retained.last_forward();
-        let _asking = self.asking.lock().await;
-        while self.delivered.load(Ordering::Acquire) < needed {
-            let covered = node.retained.last_forward();
-            // The receipt follows the copies through this node's downlink.
-            if node.requests.route(LogId::RETAINED, Content::Marker).await.is_ok() {
-                outboxes.flush().await;
-                self.delivered.store(covered, Ordering::Release);
-            } else {
+        let round = async {
+            loop {
+                let covered = node.retained.last_forward();
+                // The receipt follows the copies through this node's downlink.
+                if node.requests.route(LogId::RETAINED, Content::Marker).await.is_ok() {
+                    outboxes.flush().await;
+                    return Ok::<_, Infallible>(covered);
+                }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-        }
+        };
+        let Ok(()) = self.delivered.reach(needed, round).await;
     }
 }

@@ -5,39 +5,38 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use sluice_cluster_control::Control;
 use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic, write};
-use sluice_storage::{LogOffset, StorageError};
-use tokio::sync::{Mutex, oneshot};
+use sluice_storage::StorageError;
+use tokio::sync::oneshot;
 
 use super::tickets::{Tickets, Waiter};
 use crate::record::{Content, Entry, Ticket};
+use crate::rounds::Rounds;
 
 /// Requests need no order among themselves, so each has a writer of its own.
 pub(crate) struct Requests {
     control: Control,
     tickets: Arc<Tickets>,
-    /// All logs have reached this control position. Locked while markers are being written.
-    marked: Mutex<LogOffset>,
+    /// All logs have reached this control position.
+    marked: Rounds,
 }
 
 impl Requests {
     pub(crate) fn new(control: &Control, tickets: &Arc<Tickets>) -> Self {
-        Self { control: control.clone(), tickets: Arc::clone(tickets), marked: Mutex::default() }
+        Self { control: control.clone(), tickets: Arc::clone(tickets), marked: Rounds::default() }
     }
 
     /// Raises the control position of every log to this node's. All callers that arrive while
     /// markers are on their way share the next ones. Cancel safe: yes.
     pub(crate) async fn mark_all(&self) -> Result<(), StorageError> {
-        let needed = self.control.position();
-        let mut marked = self.marked.lock().await;
-        if *marked < needed {
+        let round = async {
             let position = self.control.position();
             let marker = Entry::new(position, Content::Marker).encode();
             let logs = self.control.layout().logs(Topic::Publish).chain([LogId::RETAINED]);
             let mark = |log| write(&*self.control.services().logs.writer(log), marker.clone());
             try_join_all(logs.map(mark)).await?;
-            *marked = position;
-        }
-        Ok(())
+            Ok(position)
+        };
+        self.marked.reach(self.control.position(), round).await
     }
 
     /// Appends a record, and waits until the output for it and for all earlier records of its log
