@@ -14,6 +14,7 @@ use crate::config::ListenerConfig;
 use crate::hibernation::Hibernation;
 use crate::limits::{ConnectionLimits, ListenerLimit};
 use crate::own_limits::OwnLimits;
+use crate::pace::Pace;
 use crate::pending::{self, ListenerContext, PendingConnection};
 use crate::tls::{self, Certificates};
 
@@ -207,6 +208,7 @@ impl Listener {
     /// are taken only after `accept`, so that an idle listener holds none. One accepted connection
     /// may therefore be waiting for them.
     async fn accept_loop(self, sessions: Sessions) {
+        let pace = Pace::new();
         loop {
             self.limit.reserve().await;
             let accepted = self.accept().await;
@@ -220,16 +222,11 @@ impl Listener {
             let sessions = sessions.clone();
             match (accepted, self.context.hibernation.clone()) {
                 (Accepted::Tcp(stream, _), Some(hibernation)) => {
-                    task::spawn(
-                        "handshake",
-                        pending::serve_tcp(stream, pending, permit, sessions, hibernation),
-                    );
+                    let serve = pending::serve_tcp(stream, pending, permit, sessions, hibernation);
+                    pace.spawn(serve).await;
                 }
                 (accepted, _) => {
-                    task::spawn(
-                        "handshake",
-                        pending::serve_other(accepted, pending, permit, sessions),
-                    );
+                    pace.spawn(pending::serve_other(accepted, pending, permit, sessions)).await;
                 }
             }
         }

@@ -19,6 +19,7 @@
 //! * `bind` opens the listening sockets
 //! * `tcp_socket` and `hibernation` serve plain TCP connections, which need no task while idle
 //! * `pending` performs the handshakes of a new connection, and hands it to its session
+//! * `pace` limits the handshakes that wait for the scheduler
 //! * `accept` binds the listeners and accepts connections
 //!
 //! # Tasks
@@ -39,6 +40,7 @@ mod http_stream;
 mod limits;
 mod networks;
 mod own_limits;
+mod pace;
 mod pending;
 mod permits;
 mod proxy;
