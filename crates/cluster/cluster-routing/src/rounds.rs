@@ -1,11 +1,12 @@
 //! A position that many callers need, and that one round of work raises for all of them.
 
+use sluice_cluster_control::Watched;
 use sluice_storage::LogOffset;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 
 #[derive(Default)]
 pub(crate) struct Rounds {
-    reached: watch::Sender<LogOffset>,
+    reached: Watched<LogOffset>,
     running: Mutex<()>,
 }
 
@@ -21,15 +22,15 @@ impl Rounds {
         needed: LogOffset,
         round: impl Future<Output = Result<LogOffset, E>>,
     ) -> Result<(), E> {
-        let mut reached = self.reached.subscribe();
         // Callers leave together. If each had to take the lock, each would wait for all other
         // tasks of the node to run once, and a busy node would finish only a few a second.
         let _running = tokio::select! {
             biased;
-            _ = reached.wait_for(|reached| *reached >= needed) => return Ok(()),
+            () = self.reached.wait_for(|reached| (*reached >= needed).then_some(())) => return Ok(()),
             running = self.running.lock() => running,
         };
-        self.reached.send_replace(round.await?);
+        let position = round.await?;
+        self.reached.change(|reached| *reached = position);
         Ok(())
     }
 }
