@@ -94,11 +94,14 @@ mod long {
             // Gaps whose causes have the same times would be one.
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
-        let (operator, mut answer) = (Operator::login(&broker), Value::Null);
+        let operator = Operator::login(&broker);
         broker.eventually("the timeline says that it leaves out subscriptions", |broker| {
-            answer = ask(broker, &operator, "clientId=pump");
-            answer["summary"].to_string().contains("may be missing")
+            ask(broker, &operator, "clientId=pump")["summary"]
+                .to_string()
+                .contains("may be missing")
         });
+        // The events may have arrived between two parts of that answer, which then differ in a cause.
+        let answer = ask(&broker, &operator, "clientId=pump");
         assert_eq!(
             answer["summary"],
             "pump got 0 of 25005 messages on t; 25005 missed. Denied subscriptions may be missing."
