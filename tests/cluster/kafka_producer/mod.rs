@@ -17,20 +17,12 @@ use crate::kafka_logs::TIMEOUT;
 /// The user that `tests/services` creates.
 const PLAIN_LOGIN: &str = "sasl.mechanism:PLAIN;sasl.username:sluice;sasl.password:secret";
 
-/// `SLUICE_BIN` selects another build.
-fn program() -> Start {
-    match std::env::var_os("SLUICE_BIN") {
-        Some(program) => Start::new().program(std::fs::canonicalize(program).unwrap()),
-        None => Start::new(),
-    }
-}
-
 /// The settings for the nodes of a new cluster.
 fn cluster(services: &Services, servers: &str, properties: &str) -> Start {
     let (prefix, settings) = (services.prefix(), services.settings());
     settings
         .iter()
-        .fold(program(), |start, (name, value)| start.env(name, value))
+        .fold(Start::new().optimised_if_built(), |start, (name, value)| start.env(name, value))
         .env("TB_KAFKA_PREFIX", &prefix)
         .env("CACHE_PREFIX", &prefix)
         .env("TB_KAFKA_SERVERS", servers)

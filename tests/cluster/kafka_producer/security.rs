@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::services::{Services, services};
-use sluice_harness::support::{Client, Connect};
+use sluice_harness::support::{Client, Connect, Start};
 
-use super::{PLAIN_LOGIN, admin, cluster, program};
+use super::{PLAIN_LOGIN, admin, cluster};
 use crate::kafka_source::check_connection;
 
 const FALLBACK: &str = "writing the logs with librdkafka";
@@ -92,7 +92,7 @@ fn check_sources(services: &Services, authority: &Authority) {
             "bootstrapServers": services.setting(&format!("SERVICES_KAFKA_{listener}")),
             "ssl": true, "saslMechanism": mechanism, "credentials": credentials,
         });
-        check_connection(program(), services, &client);
+        check_connection(Start::new().optimised_if_built(), services, &client);
     }
 }
 

@@ -55,7 +55,7 @@ impl Stage {
         let services =
             Services::start(&Vec::from_iter(options.iter().map(String::as_str))).unwrap();
         let start = (services.settings().iter())
-            .fold(Start::new(), |start, (name, value)| start.env(name, value))
+            .fold(Start::new().optimised_if_built(), |start, (name, value)| start.env(name, value))
             .env("STORAGE_TYPE", "cluster")
             .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
             .env("SECURITY_ALLOW_ANONYMOUS", true)
@@ -99,9 +99,28 @@ impl Stage {
                 }
                 from += WINDOW;
             }
-            assert!(Instant::now() < deadline, "the service has not resumed in {timeout:?}");
+            assert!(
+                Instant::now() < deadline,
+                "the service has not resumed in {timeout:?}:\n{}",
+                self.describe_seconds(since)
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
+    }
+
+    /// One line for each second: what [`Self::await_service`] looks at.
+    fn describe_seconds(&self, since: Ticks) -> String {
+        let describe = |from: Ticks| {
+            self.load.with_windows(|windows| {
+                let Latency { rate, max, .. } = Latency::of(windows, from, from + TICKS_PER_SECOND);
+                let absent = windows.get((from / WINDOW) as usize).map_or(0, |it| it.disconnected);
+                format!(
+                    "{rate} messages, up to {:.1} s old; {absent} clients absent\n",
+                    seconds(max)
+                )
+            })
+        };
+        (since..self.now()).step_by(TICKS_PER_SECOND as usize).map(describe).collect()
     }
 
     /// The longest time that a message has waited, in seconds.

@@ -106,10 +106,7 @@ mod long {
     #[test]
     #[ignore = "slow: use `tests/run cluster-long`"]
     fn a_group_of_four_loses_nothing_of_a_large_burst() {
-        let cluster = match std::env::var_os("SLUICE_BIN") {
-            Some(program) => default_cluster().program(program),
-            None => default_cluster(),
-        };
+        let cluster = default_cluster().optimised_if_built();
         let nodes = &start_nodes(&cluster, 0..3);
         await_spread(nodes);
         let (hurry, stop) = (&AtomicBool::new(true), &AtomicBool::new(false));

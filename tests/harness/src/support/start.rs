@@ -90,6 +90,14 @@ impl Start {
         self
     }
 
+    /// Runs the program in `SLUICE_BIN`, where `tests/run` has put an optimised one.
+    pub fn optimised_if_built(self) -> Self {
+        match std::env::var_os("SLUICE_BIN") {
+            Some(program) => self.program(std::fs::canonicalize(program).unwrap()),
+            None => self,
+        }
+    }
+
     #[track_caller]
     pub fn start(self) -> Broker {
         Broker::launch(self, Arc::new(broker_folder()))
