@@ -1,6 +1,6 @@
 //! INT-6: both ends of a bridge retain the same messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
@@ -65,6 +65,62 @@ fn changes_during_a_pause_reach_both_brokers_with_mqtt_5() {
 #[ignore = "needs mosquitto: use `tests/run`"]
 fn changes_during_a_pause_reach_both_brokers_with_mqtt_3_1_1() {
     changes_during_a_pause_reach_both_brokers(4);
+}
+
+/// The retained payloads below `t/`, by topic.
+fn retained(client: &mut Client) -> BTreeMap<String, String> {
+    client.subscribe("t/#", 0);
+    client.unsubscribe(&[b"t/#"]);
+    let messages = client.drain(Duration::from_millis(100));
+    messages.iter().filter(|it| it.retain).map(|it| (it.topic(), it.payload())).collect()
+}
+
+/// Each side sets or deletes a topic twice, in every combination.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn both_brokers_agree_after_every_kind_of_conflict() {
+    let port = free_port();
+    let mosquitto = mosquitto_with(port, "max_queued_messages 10000");
+    let mut site = Site::start();
+    let mut writers = [site.client("writer"), mosquitto.connect(&Connect::v5("writer"))];
+    let mut readers = [site.client("reader"), mosquitto.connect(&Connect::v5("reader"))];
+    site.bridge(
+        port,
+        json!({"mqttVersion": 5, "topics": [{"pattern": "t/#", "direction": "both"}]}),
+    );
+    let mut await_agreement = |writers: &mut [Client; 2], site: &Site, round: &str| {
+        let marks = ["t/local", "t/remote"];
+        writers.iter_mut().zip(marks).for_each(|(writer, mark)| _ = writer.retain(mark, round));
+        site.broker.eventually(&format!("the brokers agree after round {round}"), |_| {
+            let [local, remote] = readers.each_mut().map(retained);
+            local == remote
+                && marks.iter().all(|mark| local.get(*mark).is_some_and(|it| it == round))
+        });
+    };
+    await_agreement(&mut writers, &site, "start");
+    for (round, is_paused) in [true, false, false, false].into_iter().enumerate() {
+        if is_paused {
+            site.pause();
+        }
+        thread::scope(|scope| {
+            for (side, writer) in writers.iter_mut().enumerate() {
+                scope.spawn(move || {
+                    for (topic, step) in (0..160).flat_map(|topic| [(topic, 0), (topic, 1)]) {
+                        let is_deletion = topic >> (2 * side + step) & 1 == 1;
+                        let value = format!("{round}.{side}.{step}");
+                        let payload = if is_deletion { "" } else { &value };
+                        writer.retain(format!("t/{topic}"), payload);
+                    }
+                });
+            }
+        });
+        if is_paused {
+            site.resume();
+        }
+        await_agreement(&mut writers, &site, &round.to_string());
+        // The next round begins after the replay, which would repair differences.
+        thread::sleep(Duration::from_secs(if is_paused { 4 } else { 0 }));
+    }
 }
 
 #[test]

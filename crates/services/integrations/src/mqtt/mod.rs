@@ -5,12 +5,13 @@
 //! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials`, `malformed` | sending |
-//! | `receiver`, `subscriber` | receiving, on the sender's connection or on a second one |
+//! | `receiver`, `subscriber`, `crossings` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
 
 mod check;
 mod connection;
 mod conversion;
+mod crossings;
 mod denials;
 mod echoes;
 mod error;

@@ -1,5 +1,6 @@
 //! Opens a connection to the other broker, reads its packets, and keeps it alive.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
@@ -72,7 +73,7 @@ impl Reader {
     /// persistent session keeps them for the receiver.
     pub(super) async fn read_responses(mut self) {
         let error = loop {
-            if let Err(error) = self.handle_buffered(|_| Ok(())) {
+            if let Err(error) = self.handle_buffered(|_| ControlFlow::Continue(())) {
                 break error;
             }
             if let Err(error) = self.read().await {
@@ -106,10 +107,11 @@ impl Reader {
         }
     }
 
-    /// Passes the buffered responses to the connection, and the other packets to `handle`.
+    /// Passes the buffered responses to the connection, and the other packets to `handle`. If
+    /// that breaks off, the next call begins with the same packet.
     pub(super) fn handle_buffered(
         &mut self,
-        handle: impl FnMut(Incoming<'_>) -> Result<(), BridgeError>,
+        handle: impl FnMut(Incoming<'_>) -> ControlFlow<()>,
     ) -> Result<(), BridgeError> {
         let mut responses = Responses::default();
         let result = self.decode(&mut responses, handle);
@@ -120,7 +122,7 @@ impl Reader {
     fn decode(
         &mut self,
         responses: &mut Responses,
-        mut handle: impl FnMut(Incoming<'_>) -> Result<(), BridgeError>,
+        mut handle: impl FnMut(Incoming<'_>) -> ControlFlow<()>,
     ) -> Result<(), BridgeError> {
         let version = Some(self.connection.terms().version);
         loop {
@@ -133,23 +135,37 @@ impl Reader {
                 return Ok(());
             }
             self.to_skip = frame.total;
-            if frame.total > MAX_PACKET_BYTES as usize {
+            let incoming = if frame.total > MAX_PACKET_BYTES as usize {
                 let publish = too_large_publish(&self.buffer, &frame);
-                handle(publish.ok_or_else(|| BridgeError::Invalid("packet too large".into()))?)?;
-                continue;
-            }
-            match codec::decode(&self.buffer[..frame.total], version, Peer::Server)? {
-                Packet::Publish(publish) => handle(Incoming::Publish(publish))?,
-                Packet::Ack(AckKind::Pubrel, ack) => handle(Incoming::Pubrel(ack.packet_id))?,
-                Packet::Ack(kind, ack) => responses.acks.push((kind, ack)),
-                Packet::Suback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
-                Packet::Unsuback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
-                Packet::Pingresp => responses.pongs += 1,
-                Packet::Disconnect(end) => return Err(BridgeError::of_disconnect(end.reason)),
-                other => return Err(BridgeError::Invalid(format!("unexpected {}", other.name()))),
+                Some(publish.ok_or_else(|| BridgeError::Invalid("packet too large".into()))?)
+            } else {
+                let packet = codec::decode(&self.buffer[..frame.total], version, Peer::Server)?;
+                take_response(packet, responses)?
+            };
+            if incoming.is_some_and(|incoming| handle(incoming).is_break()) {
+                self.to_skip = 0;
+                return Ok(());
             }
         }
     }
+}
+
+/// Returns the packet unless it is a response.
+fn take_response<'a>(
+    packet: Packet<'a>,
+    responses: &mut Responses,
+) -> Result<Option<Incoming<'a>>, BridgeError> {
+    match packet {
+        Packet::Publish(publish) => return Ok(Some(Incoming::Publish(publish))),
+        Packet::Ack(AckKind::Pubrel, ack) => return Ok(Some(Incoming::Pubrel(ack.packet_id))),
+        Packet::Ack(kind, ack) => responses.acks.push((kind, ack)),
+        Packet::Suback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
+        Packet::Unsuback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
+        Packet::Pingresp => responses.pongs += 1,
+        Packet::Disconnect(end) => return Err(BridgeError::of_disconnect(end.reason)),
+        other => return Err(BridgeError::Invalid(format!("unexpected {}", other.name()))),
+    }
+    Ok(None)
 }
 
 impl Drop for Reader {

@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use sluice_mqtt::codec::{Ack, AckKind, Packet, Publish};
@@ -13,6 +14,7 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
 
 use super::conversion::Converter;
+use super::crossings::Crossings;
 use super::echoes::Echoes;
 use super::error::BridgeError;
 use super::inbound::{Inbound, unchanged};
@@ -31,10 +33,11 @@ pub(super) struct Receiver {
     topics: Arc<Topics>,
     converter: Arc<Converter>,
     inbound: Inbound,
-    sync: Option<Arc<RetainedSync>>,
+    syncs_retained: bool,
     subscriber: Subscriber,
     notices: Arc<Notices>,
     echoes: Echoes,
+    crossings: Crossings,
     previous: Mutex<PreviousConnection>,
 }
 
@@ -74,10 +77,11 @@ impl Receiver {
             topics: Arc::clone(topics),
             converter: Arc::clone(converter),
             inbound,
-            subscriber: Subscriber::new(broker, topics, sync.clone(), notices),
-            sync,
+            syncs_retained: sync.is_some(),
+            subscriber: Subscriber::new(broker, topics, sync, notices),
             notices: Arc::clone(notices),
             echoes: Echoes::default(),
+            crossings: Crossings::default(),
             previous: Mutex::default(),
         }
     }
@@ -133,7 +137,14 @@ impl Receiver {
             // a message: if it was not stored, its repeat would be ignored as a duplicate.
             let mut unreleased = std::mem::take(saved_ids);
             let (mut messages, mut rejected, mut pending) = (Vec::new(), Vec::new(), Vec::new());
+            let mut is_behind = false;
             let decoded = reader.handle_buffered(|packet| {
+                if let Incoming::Publish(publish) = &packet
+                    && self.echoed_topic(publish).is_some_and(|it| self.crossings.is_behind(&it))
+                {
+                    is_behind = true;
+                    return ControlFlow::Break(());
+                }
                 let PendingAck { message, ack } =
                     self.handle(packet, &mut unreleased, inbox, &messages, replay, replacements);
                 let has_message = matches!(message, Ok(Some(_)));
@@ -142,14 +153,13 @@ impl Receiver {
                     Err(letter) => rejected.push(*letter),
                 }
                 pending.extend(ack.map(|ack| (ack, has_message, messages.len())));
-                Ok(())
+                ControlFlow::Continue(())
             });
             if !rejected.is_empty() {
                 inbox.reject(rejected).await.map_err(BridgeError::NotStored)?;
             }
-            let may_have_crossed = self.sync.is_some()
-                && !replacements.has_ended()
-                && messages.iter().any(|it| it.retain && self.topics.is_two_way(&it.topic));
+            let may_cross = |it: &&ReceivedMessage| it.retain && self.is_synced(&it.topic);
+            messages.iter().filter(may_cross).for_each(|it| self.crossings.record(it));
             // After an error, the connection ends, and the other broker sends the unstored messages
             // again. They must not count as duplicates then.
             let Published { outcomes, error } = inbox.publish(messages).await;
@@ -170,11 +180,11 @@ impl Receiver {
             // time, so the messages after them would never be stored.
             let written = reader.connection().write(&acks).await;
             result.and(written)?;
-            if may_have_crossed {
-                // An echo in the next read is compared with these messages.
-                inbox.wait_for_retained().await;
+            if is_behind {
+                self.crossings.catch_up(inbox).await;
+            } else {
+                reader.read().await?;
             }
-            reader.read().await?;
         }
     }
 
@@ -237,11 +247,10 @@ impl Receiver {
     ) -> Converted {
         let Some(rename) = self.topics.for_receiving(publish.topic) else { return Ok(None) };
         let converted = if self.converter.has_looped_back(publish) {
-            let sync = self.sync.as_ref().filter(|_| publish.retain);
-            let swapped = sync.zip(rename.apply(publish.topic).ok());
-            Ok(swapped
-                .filter(|(sync, topic)| sync.has_swapped(inbox, unstored, topic, publish.payload))
-                .map(|(_, topic)| unchanged(publish, topic)))
+            let topic = self.echoed_topic(publish);
+            Ok(topic
+                .filter(|topic| self.crossings.has_crossed(inbox, unstored, topic, publish.payload))
+                .map(|topic| unchanged(publish, topic)))
         } else {
             self.inbound.convert(publish, rename)
         };
@@ -259,6 +268,20 @@ impl Receiver {
                 Ok(None)
             }
         }
+    }
+
+    /// Whether both brokers must retain the same message for this topic of Sluice.
+    fn is_synced(&self, topic: &str) -> bool {
+        self.syncs_retained && self.topics.is_two_way(topic)
+    }
+
+    /// Sluice's topic, if this is the echo of a retained message that can have crossed another.
+    fn echoed_topic(&self, publish: &Publish<'_>) -> Option<String> {
+        if !publish.retain || !self.converter.has_looped_back(publish) {
+            return None;
+        }
+        let topic = self.topics.for_receiving(publish.topic)?.apply(publish.topic).ok()?;
+        self.is_synced(&topic).then_some(topic)
     }
 
     /// Converts a dead letter with today's settings.

@@ -18,7 +18,7 @@ use super::remote::RemoteBroker;
 use super::replay::Replay;
 use super::sender::Sender;
 use super::topics::Topics;
-use crate::{Inbox, Outcome, ReceivedMessage, RetainedMessage};
+use crate::{Inbox, Outcome, RetainedMessage};
 
 /// Queued messages can be sent after each group of this many topics.
 const TOPICS_PER_STEP: usize = 100;
@@ -141,24 +141,6 @@ impl RetainedSync {
             }
         };
         self.apply(inbox, &self.topics.mirrored_filters(), before_ms, &decide).await
-    }
-
-    /// Whether one of the bridge's own retained messages must be accepted when it comes back. That
-    /// is so if it has crossed a received one, and each has replaced the other. `unstored` are the
-    /// received messages that the inbox does not have yet.
-    pub(super) fn has_swapped(
-        &self,
-        inbox: &dyn Inbox,
-        unstored: &[ReceivedMessage],
-        topic: &str,
-        payload: &[u8],
-    ) -> bool {
-        let is_replaced = |now: RetainedMessage| now.is_received && now.message.payload != payload;
-        self.topics.is_two_way(topic)
-            && match unstored.iter().rfind(|it| it.retain && it.topic == topic) {
-                Some(newest) => newest.payload != payload,
-                None => inbox.retained(topic).is_some_and(is_replaced),
-            }
     }
 
     async fn apply(
