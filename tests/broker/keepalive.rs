@@ -39,11 +39,16 @@ fn a_silent_client_is_disconnected_after_one_and_a_half_keep_alives() {
 #[test]
 fn a_suspended_broker_does_not_disconnect_its_clients() {
     let broker = Broker::start();
-    let connect = |n: usize| Connect::v5(format!("c{n}")).keep_alive(1);
-    let mut clients: Vec<_> = (0..50).map(|n| Client::connect(&broker, &connect(n))).collect();
+    let connect = |n: usize| Connect::v5(format!("c{n}")).keep_alive(4);
+    // One after another, the first clients could expire before the last have connected.
+    let mut clients: Vec<_> = (0..50).map(|_| Client::open(&broker, Level::V5)).collect();
+    clients.iter_mut().enumerate().for_each(|(n, client)| client.send(&connect(n).bytes()));
+    for client in &mut clients {
+        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+    }
     broker.pause();
     for _ in 0..8 {
-        sleep(Duration::from_millis(300));
+        sleep(SECOND);
         clients.iter_mut().for_each(|client| client.send(&wire::PINGREQ));
     }
     broker.resume();
