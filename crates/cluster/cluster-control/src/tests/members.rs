@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sluice_cluster_services::memory::{Servers, Traffic};
+use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_cluster_services::{LogId, NewRecord, write};
 use sluice_storage::RunId;
 use tokio::runtime::{Builder, Handle};
@@ -136,6 +136,23 @@ async fn a_node_that_reaches_only_the_control_log_gives_way_if_another_reaches_m
     b.block(&[]);
     sleep_ms(3000).await;
     assert!(!a.works_on_all() && b.problem().is_none() && !b.peers().is_isolated());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_gets_late_answers_keeps_its_clients_and_partitions() {
+    for bounds_delay in [1900, 2100, 3000, 5000, 7900].map(Duration::from_millis) {
+        let servers = Servers::new(1);
+        let (_a, b) = Node::pair(&servers).await;
+        b.connection.set_faults(LinkFaults { bounds_delay, ..LinkFaults::default() });
+        for _ in 0..120 {
+            sleep_ms(500).await;
+            assert!(b.problem().is_none() && !b.peers().is_isolated(), "{bounds_delay:?}");
+        }
+        assert_eq!(moves(&servers), 0);
+        b.block(&[Traffic::LogReads]);
+        sleep_ms(20_000).await;
+        assert!(b.peers().is_isolated(), "{bounds_delay:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

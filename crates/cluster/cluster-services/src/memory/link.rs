@@ -16,6 +16,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct LinkFaults {
     /// Each request and each response takes up to this long.
     pub delay: Duration,
+    /// A query for the bounds of a log takes this much longer.
+    pub bounds_delay: Duration,
     /// How many writes to a log, per thousand, get no response.
     pub in_doubt_per_mille: u32,
     /// The publish log refuses all records.

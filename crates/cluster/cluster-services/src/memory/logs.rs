@@ -56,7 +56,13 @@ impl Logs for LogClient {
     }
 
     fn bounds(&self, log: LogId) -> BoxFuture<'_, Result<Bounds, StorageError>> {
-        Box::pin(self.link.call(reads_of(log), move || Ok(self.server.log(log).borrow().bounds())))
+        Box::pin(async move {
+            let delay = self.link.faults().bounds_delay;
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            self.link.call(reads_of(log), || Ok(self.server.log(log).borrow().bounds())).await
+        })
     }
 
     fn trim(&self, log: LogId, below: RecordNumber) -> BoxFuture<'_, Result<(), StorageError>> {
