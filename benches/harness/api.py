@@ -40,7 +40,7 @@ class Api:
         """Decodes the answer to a request for a path below /api/."""
         return json.loads(self.fetch(f"/api/{path}", body, method) or "null")
 
-    def log_in(self) -> "Api":
+    def log_in(self) -> Api:
         self.token = ""
         self.token = self.call("auth/login", {"username": "admin", "password": PASSWORD})["token"]
         return self

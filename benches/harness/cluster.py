@@ -30,7 +30,7 @@ class Cluster:
             self.__exit__()
             raise
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -15,7 +15,7 @@ from collections import deque
 class End:
     """One of the two sockets of a proxied connection."""
 
-    peer: "End"
+    peer: End
 
     def __init__(self, stream: socket.socket, is_server: bool) -> None:
         stream.setblocking(False)

@@ -8,10 +8,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 HOST = "127.0.0.1"
-T = TypeVar("T")
 
 
 def free_port() -> int:
@@ -31,7 +29,7 @@ def raise_file_limit() -> int:
     return limit
 
 
-def wait_for(what: str, find: Callable[[], T | None], timeout: float = 120, interval: float = 0.02) -> T:
+def wait_for[T](what: str, find: Callable[[], T | None], timeout: float = 120, interval: float = 0.02) -> T:
     """Calls `find` until its result is true, and returns that result."""
     deadline = time.monotonic() + timeout
     while not (found := find()):
@@ -41,7 +39,7 @@ def wait_for(what: str, find: Callable[[], T | None], timeout: float = 120, inte
     return found
 
 
-def run_threads(count: int, workers: int, work: Callable[[int], T]) -> list[T]:
+def run_threads[T](count: int, workers: int, work: Callable[[int], T]) -> list[T]:
     """Calls `work` with each number below `count`, and returns the results."""
     with ThreadPoolExecutor(workers) as pool:
         return list(pool.map(work, range(count)))

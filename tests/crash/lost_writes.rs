@@ -53,7 +53,7 @@ fn library() -> &'static Path {
         let unfinished = library.with_extension(std::process::id().to_string());
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/crash/lost_writes.c");
         let output = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O1", "-o"])
+            .args(["-std=gnu23", "-shared", "-fPIC", "-O1", "-o"])
             .args([&unfinished, &source])
             .arg("-lpthread")
             .output()

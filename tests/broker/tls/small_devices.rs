@@ -15,7 +15,7 @@ fn bearssl_receives_more_than_its_buffer_holds() {
     assert!(header.status.success(), "libbearssl-dev is missing: use `tests/run install`");
     let device = site.path("device");
     let mut compile = Command::new("cc");
-    compile.arg(script("bearssl_client.c")).args(["-lbearssl", "-o"]).arg(&device);
+    compile.arg(script("bearssl_client.c")).args(["-std=gnu23", "-lbearssl", "-o"]).arg(&device);
     let compiled = compile.output().unwrap();
     assert!(compiled.status.success(), "{}", text(&compiled));
     let modulus = site.openssl("x509 -in server.crt -noout -modulus").replace("Modulus=", "");
