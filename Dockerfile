@@ -1,6 +1,6 @@
 # `docker build -t sluice --build-arg SLUICE_COMMIT=$(git rev-parse --short=8 HEAD) .`
 
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 WORKDIR /src
 COPY . .
 # Optional, for `sluice --version`.

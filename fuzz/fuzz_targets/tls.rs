@@ -12,6 +12,9 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     if let Some(certificate) = Certificate::parse(bytes) {
         let _fields = (certificate.common_names(), certificate.validity(), certificate.is_ca());
         let _algorithms = certificate.check_algorithms();
-        let _name = verify_name(bytes, &ServerName::try_from("localhost").unwrap());
+        let _name = verify_name(
+            bytes,
+            &ServerName::try_from("localhost").expect("the fixed input is valid"),
+        );
     }
 });

@@ -55,7 +55,6 @@ impl Burst {
 
     /// Calls `with_backlog` as soon as the burst is acknowledged. Returns the fraction that had been
     /// routed by then.
-    #[expect(clippy::print_stdout, reason = "the figures are shown with --nocapture")]
     fn deliver(self, nodes: &[Broker], with_backlog: impl FnOnce()) -> f64 {
         let subscribers = in_parallel(self.subscribers, |number| {
             let connect = Connect::v5(format!("s{number}")).persistent();
@@ -182,7 +181,6 @@ fn a_burst_is_acknowledged_before_it_is_routed() {
     Burst { publishers: 1, messages_each: 900, subscribers: 100 }.assert_is_absorbed(&nodes, || ());
 }
 
-#[expect(clippy::print_stdout, reason = "the figures are shown with --nocapture")]
 mod long {
     use super::*;
 

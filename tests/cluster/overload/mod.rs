@@ -110,7 +110,6 @@ fn assert_light_clients_are_served(flood: Flood) {
 
 /// Sensors connect and publish during the flood. Each has a new client ID, so that some share a
 /// partition with the flood.
-#[expect(clippy::print_stdout, reason = "the times are shown with --nocapture")]
 fn assert_light_clients_are_served_by(nodes: &[Broker], flood: Flood) {
     /// Far above the usual times, because tests share their machine.
     const MAX_DELAY: Duration = Duration::from_secs(10);

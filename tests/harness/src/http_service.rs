@@ -80,6 +80,7 @@ impl HttpService {
     ) -> HttpService {
         let (server, mut roots) = (authority.server(), RootCertStore::empty());
         roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
+        #[expect(deprecated, reason = "the workspace builds no other provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));

@@ -174,7 +174,9 @@ pub fn describe_record(value: &Bytes) -> Option<String> {
 }
 
 pub(crate) fn encode(fields: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(fields, vec![VERSION]).expect("these types can be serialized to memory")
+    let mut bytes = vec![VERSION];
+    postcard::to_extend(fields, &mut bytes).expect("these types can be serialized to memory");
+    bytes
 }
 
 /// Returns the fields, and the bytes that follow them. `kind` names the record in errors.
@@ -185,7 +187,7 @@ pub(crate) fn decode<T: for<'a> Deserialize<'a>>(
     let problem = match bytes.split_first() {
         Some((&VERSION, fields)) => match postcard::take_from_bytes(fields) {
             Ok((fields, rest)) => return Ok((fields, bytes.slice_ref(rest))),
-            Err(error) => error.to_string(),
+            Err(error) => format!("{error:?}"),
         },
         Some((version, _)) => format!("unknown version {version}"),
         None => "it is empty".to_owned(),

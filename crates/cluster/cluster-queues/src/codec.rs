@@ -36,13 +36,13 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
 
 /// Appends a value without a version.
 pub(crate) fn put(bytes: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::to_io(value, bytes).expect("all sequences have a known length");
+    postcard::to_extend(value, bytes).expect("all sequences have a known length");
 }
 
 /// Removes a value from the start of `bytes`.
 pub(crate) fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, StorageError> {
     let (value, rest) = postcard::take_from_bytes(bytes)
-        .map_err(|error| damaged(format!("cannot decode queue data: {error}")))?;
+        .map_err(|error| damaged(format!("cannot decode queue data: {error:?}")))?;
     *bytes = rest;
     Ok(value)
 }

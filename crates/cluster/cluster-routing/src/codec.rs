@@ -14,7 +14,8 @@ const INITIAL_CAPACITY: usize = 512;
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
-    postcard::to_io(value, bytes).expect("all sequences have a known length").into()
+    postcard::to_extend(value, &mut bytes).expect("all sequences have a known length");
+    bytes.into()
 }
 
 /// `name` identifies the data in an error.
@@ -23,5 +24,5 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
     name: &'static str,
 ) -> Result<T, StorageError> {
     let mut reader = FieldReader::open(name, bytes, VERSION)?;
-    postcard::from_bytes(reader.rest()).map_err(|error| reader.damaged(&error.to_string()))
+    postcard::from_bytes(reader.rest()).map_err(|error| reader.damaged(&format!("{error:?}")))
 }

@@ -35,7 +35,7 @@ impl DelayedMemory {
     pub(super) fn reserve(&self, bytes: usize) -> Option<ReservedMemory> {
         if bytes > 0 {
             let add = |used| (used < self.max).then_some(used + bytes);
-            self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+            self.used.try_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         }
         Some(ReservedMemory { bytes, used: Arc::clone(&self.used) })
     }

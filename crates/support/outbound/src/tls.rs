@@ -34,7 +34,7 @@ impl OutboundTlsConfig {
     }
 
     pub fn load_with(&self, check: Verification) -> Result<Arc<ClientConfig>, InvalidSetting> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(sluice_tls::provider());
         let verifier = match (check, &self.ca) {
             (Verification::Full, ca) => server_verifier(ca.as_ref()),
             (Verification::Ca, Some(ca)) => any_name(ca),

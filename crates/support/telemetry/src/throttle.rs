@@ -58,7 +58,7 @@ impl Throttle {
             let next = next.max(now_ms);
             (next - now_ms <= self.burst_ms).then(|| next.saturating_add(self.period_ms))
         };
-        if self.next_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok() {
+        if self.next_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok() {
             Some(self.suppressed.swap(0, Ordering::Relaxed))
         } else {
             self.suppressed.fetch_add(1, Ordering::Relaxed);

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
 use ring::digest::{self, SHA256, SHA384, SHA512};
-use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{
     AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
     alg_id,
@@ -26,8 +26,14 @@ static ADDED: [Ecdsa; 5] = [
     Ecdsa(Curve::P256, Hash::Sha512),
 ];
 
+/// The cryptography of all connections. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the alternative, AWS-LC, would be a second C library beside `ring`")]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
-    let of_ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let of_ring = provider().signature_verification_algorithms;
     let extend = |list: &[Algorithm], scheme: Option<SignatureScheme>| -> &'static [Algorithm] {
         let added = ADDED.iter().filter(|one| scheme.is_none_or(|scheme| scheme == one.scheme()));
         list.iter().copied().chain(added.map(|one| one as Algorithm)).collect::<Vec<_>>().leak()

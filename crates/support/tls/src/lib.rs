@@ -31,6 +31,7 @@ mod verifiers;
 #[cfg(test)]
 mod tests;
 
+pub use algorithms::provider;
 pub use certificate::{Certificate, UnacceptedAlgorithm};
 pub use explain::explain;
 pub use hello::ClientHello;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
@@ -25,7 +25,7 @@ pub fn server_verifier(ca: Option<&Pem>) -> Result<Arc<dyn ServerCertVerifier>, 
     }
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let mut provider = ring::default_provider();
+    let mut provider = crate::provider();
     provider.signature_verification_algorithms = *ALGORITHMS;
     let provider = Arc::new(provider);
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();

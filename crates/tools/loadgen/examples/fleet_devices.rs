@@ -70,7 +70,8 @@ fn main() -> Result<()> {
 fn tls_config(certificate: &Path) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(certificate)?)?;
-    let builder = ClientConfig::builder_with_protocol_versions(&[&rustls::version::TLS12]);
+    let builder = ClientConfig::builder_with_provider(Arc::new(sluice_tls::provider()))
+        .with_protocol_versions(&[&rustls::version::TLS12])?;
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))

@@ -93,7 +93,7 @@ impl TransportArgs {
     fn tls_client(&self, host: &str) -> Result<(Arc<ClientConfig>, ServerName<'static>), String> {
         let name = self.server_name.as_deref().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(sluice_tls::provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.versions())
             .map_err(|error| error.to_string())?;

@@ -110,6 +110,7 @@ pub fn tls_config_builder(pem: &str) -> ConfigBuilder<ClientConfig, WantsClientC
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         roots.add(certificate.unwrap()).unwrap();
     }
+    #[expect(deprecated, reason = "the workspace builds no other provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -373,7 +373,7 @@ proptest! {
             for holder in entries.into_iter().filter_map(|(.., holder)| holder) {
                 prop_assert!(ids.insert((holder.member, holder.packet_id)));
             }
-            let saved = postcard::to_allocvec(&fixture.groups).expect("encodes");
+            let saved = postcard::to_vec(&fixture.groups).expect("encodes");
             let loaded: Groups = postcard::from_bytes(&saved).expect("decodes");
             prop_assert_eq!(&loaded, &fixture.groups);
         }

@@ -7,7 +7,8 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
     kind: &str,
 ) -> Result<T, StorageError> {
-    postcard::from_bytes(bytes).map_err(|error| damaged(&format!("cannot decode {kind}: {error}")))
+    postcard::from_bytes(bytes)
+        .map_err(|error| damaged(&format!("cannot decode {kind}: {error:?}")))
 }
 
 pub(super) fn damaged(text: &str) -> StorageError {

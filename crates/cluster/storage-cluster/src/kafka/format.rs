@@ -113,7 +113,9 @@ pub(super) fn encode_state<T: Serialize>(state: &T) -> Vec<u8> {
 pub(super) fn encode_state_with_capacity<T: Serialize>(state: &T, capacity: usize) -> Vec<u8> {
     let mut payload = Vec::with_capacity(capacity);
     payload.push(VERSION);
-    postcard::to_io(state, payload).expect("serializing plain data into a `Vec` cannot fail")
+    postcard::to_extend(state, &mut payload)
+        .expect("serializing plain data into a `Vec` cannot fail");
+    payload
 }
 
 pub(super) fn decode_state<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, StorageError> {
@@ -124,7 +126,8 @@ pub(super) fn decode_state<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], kind: &str) -> Result<T, StorageError> {
-    postcard::from_bytes(bytes).map_err(|error| damaged(&format!("cannot decode {kind}: {error}")))
+    postcard::from_bytes(bytes)
+        .map_err(|error| damaged(&format!("cannot decode {kind}: {error:?}")))
 }
 
 pub(super) fn damaged(text: &str) -> StorageError {

@@ -62,7 +62,7 @@ impl Lease {
             let (tokens, lowest) = unpack(value);
             change(tokens, lowest).map(|(tokens, lowest)| pack(tokens, lowest))
         };
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).ok().map(unpack)
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, change).ok().map(unpack)
     }
 }
 

@@ -4,7 +4,6 @@ use std::io;
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
@@ -40,7 +39,7 @@ impl TlsServer {
 /// Starts a TLS session with this node's HTTP server, for a request without secrets. The certificate
 /// is not verified: it is for a public name, and differs from its file after a refused renewal.
 pub fn connect_to_own_server(stream: TcpStream) -> io::Result<impl io::Read + io::Write> {
-    let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let client = ClientConfig::builder_with_provider(Arc::new(sluice_tls::provider()))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()

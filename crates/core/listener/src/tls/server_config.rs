@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::{ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, version};
@@ -57,7 +57,7 @@ impl LoadedTls {
 /// Reads all files. Returns all errors, not only the first. Performs blocking I/O.
 pub(crate) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<TlsConfigError>> {
     let mut errors = Vec::new();
-    let mut provider = ring::default_provider();
+    let mut provider = sluice_tls::provider();
     match cipher_suites(config, &provider) {
         Ok(suites) => provider.cipher_suites = suites,
         Err(text) => errors.push(TlsConfigError { setting: setting::SUITES, text }),

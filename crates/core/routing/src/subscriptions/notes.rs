@@ -45,7 +45,7 @@ impl Note {
         }
         parts.extend(self.mount_point.iter().map(|mount| Part::MountPoint(mount.topic_prefix())));
         // Serializing these types to memory cannot fail.
-        parts.iter().flat_map(|part| postcard::to_stdvec(part).unwrap_or_default()).collect()
+        parts.iter().flat_map(|part| postcard::to_vec(part).unwrap_or_default()).collect()
     }
 
     pub(super) fn decode(mut encoded: &[u8]) -> Option<Self> {

@@ -178,7 +178,7 @@ impl Connector {
         let client_id = request.client_id.clone();
         let deadlines = Deadlines::from_now(&self.config).after_waiting(waited);
         // The claims of one client run one by one, and must not hold many permits meanwhile.
-        let permit = Some(permit).filter(|_| !self.order.has_claim(&client_id));
+        let permit = (!self.order.has_claim(&client_id)).then_some(permit);
         let claimed = match timeout_at(deadlines.claim, self.order.lock(&client_id)).await {
             Ok(None) => return Err(ConnectError::Busy),
             Ok(Some(_guard)) => {

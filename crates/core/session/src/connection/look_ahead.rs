@@ -31,7 +31,7 @@ pub(super) async fn find_disconnect(
             searched += bytes;
             if let Packet::Disconnect(packet) = packet {
                 conn.disconnect_received(&packet);
-                return pending().await;
+                pending::<!>().await;
             }
         }
         if buffer.unread().len() >= max_bytes {

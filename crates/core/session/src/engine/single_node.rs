@@ -80,8 +80,8 @@ impl SingleNode {
     pub(crate) fn next_epoch(&self) -> Epoch {
         let end = Epoch::at(self.log.end(0).offset);
         let next = |last: Epoch| Some(end.max(last.next()));
-        let last = self.last_epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-        // `fetch_update` returns the previous value, so compute the new one again.
+        let last = self.last_epoch.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        // `try_update` returns the previous value, so compute the new one again.
         end.max(last.unwrap_or_else(|last| last).next())
     }
 

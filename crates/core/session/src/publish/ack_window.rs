@@ -28,7 +28,7 @@ use crate::client::conn::{Conn, EndReason};
 const SMALL_CAPACITY: usize = 4;
 
 /// The acknowledgements for one socket read. Most reads contain only one message.
-pub(super) type Acks = SmallVec<[OutgoingAck; 4]>;
+pub(super) type Acks = SmallVec<OutgoingAck, 4>;
 
 /// The appends of one connection that have not been acknowledged yet. When their messages reach
 /// `listener.read_ahead` or `listener.read_ahead_bytes`, reading from the socket is paused (IN-4).

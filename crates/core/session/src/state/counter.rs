@@ -76,7 +76,7 @@ impl SessionCounter {
     ) -> Option<SessionPermit> {
         let limit = limit.unwrap_or(u64::MAX);
         let one_more = |count: u64| (count < limit).then_some(count + 1);
-        self.0.sessions.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        self.0.sessions.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
         Some(self.permit(client_id))
     }
 

@@ -145,7 +145,7 @@ async fn a_clean_start_waits_for_a_message_that_moves_to_its_session() {
     let delay = config(INBOUND_BUDGET_BYTES).claim_timeout / 4;
     let node = slow_node(delay, is_move);
     let _tasks = node.sessions.start();
-    for id in [b'a', b'b'] {
+    for id in *b"ab" {
         let mut member = join_group(&node, id).await;
         member.send(DISCONNECT, &[]).await;
         member.expect_end().await;

@@ -58,7 +58,7 @@ impl Upkeep {
         match &self.state {
             // After a crash, the state is still 1.
             Some(state) => state.show_disconnected(inbox),
-            None if !self.is_needed => return std::future::pending().await,
+            None if !self.is_needed => std::future::pending::<!>().await,
             None => {}
         }
         let mut delay = Duration::ZERO;

@@ -104,7 +104,7 @@ impl SessionInbox {
     async fn receive(&self, target: &dyn Target, removed_filters: &[String]) -> Infallible {
         loop {
             let Some(receiving) = target.receive(self, removed_filters) else {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             };
             self.not_subscribed(receiving.await);
             tokio::time::sleep(RESTART_DELAY).await;

@@ -9,8 +9,8 @@ const VERSION: u8 = 1;
 
 /// Encodes the value of a row.
 pub fn encode_row(fields: &impl Serialize) -> Bytes {
-    // Serializing these types to memory cannot fail.
-    let encoded = postcard::to_extend(fields, vec![VERSION]).unwrap_or_default();
+    let mut encoded = vec![VERSION];
+    postcard::to_extend(fields, &mut encoded).expect("these types can be serialized to memory");
     Bytes::from(encoded)
 }
 
@@ -29,7 +29,7 @@ pub fn decode_leading_row<'a, T: Deserialize<'a>>(
 ) -> Result<(T, &'a [u8]), StorageError> {
     match value.split_first() {
         Some((&VERSION, fields)) => postcard::take_from_bytes(fields)
-            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error}"))),
+            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error:?}"))),
         Some((version, _)) => {
             Err(StorageError::Damaged(format!("{row_kind} row with unknown version {version}")))
         }

@@ -80,14 +80,14 @@ macro_rules! atomic {
             }
 
             #[inline]
-            pub fn fetch_update(
+            pub fn try_update(
                 &self,
                 set_order: Ordering,
                 fetch_order: Ordering,
                 mut update: impl FnMut($number) -> Option<$number>,
             ) -> Result<$number, $number> {
                 let update = |number| update($number(number)).map($number::get);
-                self.0.fetch_update(set_order, fetch_order, update).map($number).map_err($number)
+                self.0.try_update(set_order, fetch_order, update).map($number).map_err($number)
             }
         }
     };
@@ -303,8 +303,8 @@ mod tests {
     fn numbers_are_stored_and_printed_as_plain_numbers() {
         for number in [0, 300, u64::MAX] {
             let epoch = Epoch::new(number);
-            let stored = postcard::to_extend(&number, Vec::new()).expect("encodes");
-            assert_eq!(postcard::to_extend(&epoch, Vec::new()).expect("encodes"), stored);
+            let stored = postcard::to_vec(&number).expect("encodes");
+            assert_eq!(postcard::to_vec(&epoch).expect("encodes"), stored);
             assert_eq!(postcard::from_bytes(&stored), Ok(epoch));
             assert_eq!(format!("{epoch:020} {epoch:?}"), format!("{number:020} {number}"));
         }

@@ -42,8 +42,8 @@ impl Proxy {
             || InvalidSetting::Url(format!("{name}: expected a URL such as http://proxy:3128"));
         let target: Uri = origin.url("/").parse().map_err(|_| invalid())?;
         let matcher = || Matcher::builder().all(url.trim());
-        let proxy = matcher().build().intercept(&target).ok_or_else(invalid)?;
-        if matcher().no(exceptions).build().intercept(&target).is_none() {
+        let proxy = matcher().build_lossy().intercept(&target).ok_or_else(invalid)?;
+        if matcher().no(exceptions).build_lossy().intercept(&target).is_none() {
             return Ok(None);
         }
         let address = Origin::parse(&proxy.uri().to_string()).map_err(|_| invalid())?;

@@ -128,12 +128,12 @@ fn continues_run(last: &QueueEntry, next: &QueueEntry) -> bool {
 }
 
 fn put(pack: &mut Vec<u8>, fields: &impl Serialize) {
-    postcard::to_io(fields, pack).expect("serializing plain data into a `Vec` cannot fail");
+    postcard::to_extend(fields, pack).expect("serializing plain data into a `Vec` cannot fail");
 }
 
 fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, StorageError> {
     let (fields, rest) = postcard::take_from_bytes(bytes)
-        .map_err(|error| damaged(&format!("cannot decode a pack: {error}")))?;
+        .map_err(|error| damaged(&format!("cannot decode a pack: {error:?}")))?;
     *bytes = rest;
     Ok(fields)
 }

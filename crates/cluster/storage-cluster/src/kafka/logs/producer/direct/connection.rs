@@ -280,7 +280,9 @@ mod tests {
         let config = config.unwrap();
         let open = async |presented: &rcgen::CertifiedKey<rcgen::KeyPair>| {
             let key = PrivatePkcs8KeyDer::from(presented.signing_key.serialize_der());
-            let tls = rustls::ServerConfig::builder()
+            let tls = rustls::ServerConfig::builder_with_provider(sluice_tls::provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_client_cert_verifier(client_verifier(Arc::clone(&clients), true))
                 .with_single_cert(vec![presented.cert.der().clone()], key.into());
             let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));
