@@ -146,11 +146,27 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, EscapedFields> for T
         writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        if is_cache_advice(event) {
+            return Ok(());
+        }
         match (self.current)() {
             LogFormat::Text => self.text.format_event(context, writer, event),
             LogFormat::Json => self.json.format_event(context, writer, event),
         }
     }
+}
+
+/// At each start, fjall advises a larger block cache. Its size is small on purpose, and no setting.
+/// A filter by module would also hide warnings about files.
+fn is_cache_advice(event: &Event<'_>) -> bool {
+    let mut is_advice = false;
+    // Libraries that use the `log` crate all have this target.
+    if event.metadata().target() == "log" {
+        event.record(&mut |_: &Field, value: &dyn fmt::Debug| {
+            is_advice |= format!("{value:?}").starts_with("Cache shard capacity");
+        });
+    }
+    is_advice
 }
 
 /// Calls `emit`, and writes the events that it logs to standard output instead of the log. They are
