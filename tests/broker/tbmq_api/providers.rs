@@ -94,7 +94,7 @@ fn a_public_key_comes_from_pem_text_or_a_key_set() {
     let (broker, operator) = start();
     let mut previous = None;
     for is_key_set in [false, true, true] {
-        let pair = KeyPair::generate().unwrap();
+        let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
         let set = json!({ "keys": [Jwk::from_encoding_key(&key, Algorithm::ES256).unwrap()] });
         let service = HttpService::start(move |_| (200, set.to_string()));
@@ -174,7 +174,7 @@ fn an_invalid_provider_is_refused_with_the_field_and_the_reason() {
     let service = HttpService::start(|_| (200, String::new()));
     let (jwt, http) = (jwt_provider(SECRET), http_provider(&service));
     let basic = operator.get(&format!("{PROVIDER}/MQTT_BASIC")).ok();
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let file = broker.folder().join("public.pem");
     std::fs::write(&file, pair.public_key_pem()).unwrap();
     let pem = |text: Value| json!({ "algorithm": "PEM_KEY", "publicPemKey": text });

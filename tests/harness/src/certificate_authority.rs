@@ -60,14 +60,14 @@ fn sign(
     issuer: &CertifiedIssuer<'static, KeyPair>,
 ) -> Certificate {
     params.serial_number = Some(serial.into());
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = params.signed_by(&key, issuer).unwrap().pem();
     Certificate { pem, key: Arc::new(key), serial: serial.into() }
 }
 
 impl Authority {
     pub fn new() -> Authority {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issuer = CertifiedIssuer::self_signed(authority_params("authority"), key).unwrap();
         let authority = Authority { folder: TempDir::new().unwrap(), issuer };
         authority.write("ca.pem", &authority.issuer.pem());
@@ -97,7 +97,7 @@ impl Authority {
     }
 
     pub fn intermediate(&self, cn: &str) -> Intermediate {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         Intermediate(CertifiedIssuer::signed_by(authority_params(cn), key, &self.issuer).unwrap())
     }
 
