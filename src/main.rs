@@ -237,6 +237,9 @@ fn serve(loaded: LoadedConfig, file: Option<PathBuf>) -> ExitCode {
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
     }
+    if let Err(error) = sluice_allocator::start_purging() {
+        tracing::warn!(%error, "cannot start the thread that returns free memory to the system");
+    }
     match broker::run(loaded.config, file, backup::source) {
         Ok(()) => {
             tracing::info!("shutdown complete");

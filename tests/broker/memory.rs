@@ -127,6 +127,28 @@ fn ended_sessions_release_their_memory() {
     broker.await_metric("flowControl_delayedQueueSize", 0.0);
 }
 
+/// MEM-6: the memory of a burst goes back to the system, even if no further traffic follows.
+#[test]
+fn a_quiet_broker_returns_the_memory_of_a_burst() {
+    const BURST: u64 = 160 * MIB;
+    let broker = Start::new().env("LISTENER_INBOUND_BUDGET_BYTES", 512 << 20).start();
+    let before = broker.rss_kib();
+    let growth = || broker.rss_kib().saturating_sub(before);
+    for packet_kib in [MIB, 8 * MIB] {
+        let payload = vec![b'm'; packet_kib as usize * 1024];
+        let packet = wire::publish(Level::V311, QOS_1, "t", 1, &[], payload);
+        let send_incomplete = |number| {
+            let mut client = Client::connect(&broker, &Connect::v311(format!("c{number}")));
+            client.send(&packet[..packet.len() - 1]);
+            client
+        };
+        let clients = Vec::from_iter((0..BURST / packet_kib).map(send_incomplete));
+        broker.eventually("the packets are in memory", |_| growth() > BURST * 2 / 3);
+        drop(clients);
+        broker.eventually("the memory is returned", |_| growth() < BURST / 3);
+    }
+}
+
 /// MEM-7: each client gets only a few topic aliases, even if it allows 65 535.
 #[test]
 fn the_broker_limits_outbound_topic_aliases() {
