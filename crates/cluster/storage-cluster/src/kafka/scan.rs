@@ -18,6 +18,8 @@ use super::format::RecordHeader;
 use super::health::{HealthCallbacks, KafkaHealth, unavailable};
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+/// A later answer is discarded, so a Kafka that is always slower lets no worker start.
+const WATERMARKS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -162,7 +164,7 @@ pub(super) fn watermarks_or_give_up(
 ) -> Result<(u64, u64), StorageError> {
     let deadline = Instant::now() + timeout;
     loop {
-        match client.fetch_watermarks(topic, partition, METADATA_TIMEOUT) {
+        match client.fetch_watermarks(topic, partition, WATERMARKS_TIMEOUT) {
             Ok((low, end)) => {
                 return Ok((u64::try_from(low).unwrap_or(0), u64::try_from(end).unwrap_or(0)));
             }
@@ -240,6 +242,7 @@ mod tests {
     use super::*;
     use crate::KafkaConfig;
     use crate::kafka::KafkaSettings;
+    use crate::kafka::admin::TopicAdmin;
     use crate::kafka::damaged_batch::store_damaged_batch;
 
     #[test]
@@ -255,5 +258,17 @@ mod tests {
             scan_topic(&config, &Arc::default(), "log", 1, from, timeout, &mut |_| Ok(()));
         let error = scanned.expect_err("records may be missing");
         assert!(error.to_string().contains("checksum"), "{error}");
+    }
+
+    #[test]
+    fn a_slow_kafka_still_tells_the_end_of_a_partition() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let admin = TopicAdmin::new(&settings, Arc::default()).expect("creates a client");
+        admin.watermarks("log").expect("connects");
+        mock.broker_round_trip_time(1, Duration::from_millis(2500)).expect("slows the broker");
+        assert_eq!(admin.with_short_timeout().watermarks("log").expect("waits"), (0, 0));
     }
 }
