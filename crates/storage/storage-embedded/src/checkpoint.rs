@@ -151,8 +151,10 @@ impl Checkpointer {
             // Some batches may have been committed before the error, and still need a sync.
             progress.unsynced = true;
         }
-        let (reserve, has_advanced) = (self.wal.reserve(), progress.retention.has_advanced);
-        if reserve.is_freeing() && reserve.update_freeing(result.is_ok() && has_advanced) {
+        let (reserve, has_advanced) =
+            (self.wal.reserve(), result.is_ok() && progress.retention.has_advanced);
+        reserve.note_checkpoint(started, has_advanced);
+        if reserve.is_freeing() && reserve.update_freeing(has_advanced) {
             self.checkpoint_trigger.request_now();
         }
         drop(progress);

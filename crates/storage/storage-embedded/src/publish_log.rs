@@ -129,6 +129,10 @@ impl LocalLog for EmbeddedLog {
         self.wal.reserve().lacks_room_for_copies(bytes)
     }
 
+    fn has_failed_to_free_space(&self, within: Duration) -> bool {
+        self.wal.reserve().has_failed_to_free_space(within)
+    }
+
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         assert_eq!(partition, 0, "embedded storage has one partition");
         let opened = self.consumer_buffer.open();

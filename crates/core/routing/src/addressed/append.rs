@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many bytes of records [`append_all`] builds before it waits for the log. The last record may
 /// exceed this limit.
 const MAX_BUILT_BYTES: usize = 16 << 20;
-/// How long an append waits for disk space. The log keeps everything that is not routed yet, so
-/// waiting for longer could be the very reason why no space becomes free.
+/// How long an append waits for disk space if the log cannot free any. The log keeps everything that
+/// is not routed yet, so waiting could be the very reason why no space becomes free.
 const SPACE_WAIT: Duration = Duration::from_secs(5);
 
 static DROP_LOG: Throttle = Throttle::per_minute();
@@ -209,8 +209,8 @@ pub(crate) struct AppendedRecords<'a> {
 }
 
 /// Appends all records to the log. Retries while the disk fails, but for only [`SPACE_WAIT`] while
-/// it is full. Meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
-/// returns, the dispatcher must not commit a position past the original messages.
+/// it is full for good. Meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until
+/// this returns, the dispatcher must not commit a position past the original messages.
 ///
 /// A record can contain decisions, such as which member of a shared group gets a message. If a
 /// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
@@ -280,7 +280,8 @@ async fn append_together<'a>(
         }
         if !failed.is_empty() {
             let full_for = lacks_room(log, failed.iter().map(|(append, _)| *append));
-            if full_for.is_some_and(|full_for| full_for.max(started.elapsed()) >= SPACE_WAIT) {
+            let waited = full_for.map(|full_for| full_for.max(started.elapsed()));
+            if waited.is_some_and(|it| it >= SPACE_WAIT && log.has_failed_to_free_space(it)) {
                 given_up.extend(failed.iter().map(|(append, _)| *append));
                 let end = log.end(last.partition);
                 *last = Position { offset: end.offset.saturating_sub(1), ..end };

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, AppendCallback, AppendSource, Batch, Committed, Durability,
-    LocalLog, LogConsumer, Position, PublishLog, QueueKey, RetainingLog,
+    AddressedCopy, AddressedRecord, AppendCallback, AppendOutcome, AppendSource, Batch, Committed,
+    Durability, LocalLog, LogConsumer, Position, PublishLog, QueueKey, RetainingLog,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -35,13 +35,17 @@ struct SlowCopies {
     log: Arc<dyn LocalLog>,
     delay: Duration,
     is_slow: fn(&AddressedCopy) -> bool,
+    /// Until then, it refuses all such records.
+    full_until: Instant,
+    is_full_for_good: bool,
 }
 
 /// Starts a node whose log delays a record if `is_slow` is true for one of its message copies.
 fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     let memory = Memory::new(MemoryConfig::default());
     Node::with_log(memory, config(INBOUND_BUDGET_BYTES), Duration::ZERO, |log| {
-        Arc::new(SlowCopies { log, delay, is_slow })
+        let full_until = Instant::now();
+        Arc::new(SlowCopies { log, delay, is_slow, full_until, is_full_for_good: false })
     })
 }
 
@@ -58,6 +62,9 @@ impl LocalLog for SlowCopies {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
+        if self.lacks_room(0).is_some() {
+            return callback.on_complete(append_id, AppendOutcome::NotStored);
+        }
         let delay =
             if record.copies().iter().any(self.is_slow) { self.delay } else { Duration::ZERO };
         let log = Arc::clone(&self.log);
@@ -65,6 +72,14 @@ impl LocalLog for SlowCopies {
             tokio::time::sleep(delay).await;
             log.append_addressed(record, callback, append_id);
         });
+    }
+
+    fn lacks_room(&self, _: u64) -> Option<Duration> {
+        (Instant::now() < self.full_until).then_some(Duration::ZERO)
+    }
+
+    fn has_failed_to_free_space(&self, _: Duration) -> bool {
+        self.is_full_for_good
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
@@ -344,4 +359,23 @@ async fn a_backlog_does_not_wait_for_all_offline_members() {
     let _tasks = node.sessions.start();
     let first = [member.receive().await, member.receive().await, member.receive().await];
     assert!(first.contains(&b'z'), "{first:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_waits_for_disk_space_unless_none_can_be_freed() {
+    for is_full_for_good in [false, true] {
+        let full_until = Instant::now() + Duration::from_secs(30);
+        let memory = Memory::new(MemoryConfig::default());
+        let node = Node::with_log(memory, config(INBOUND_BUDGET_BYTES), Duration::ZERO, |log| {
+            let (delay, is_slow) = (Duration::ZERO, is_move);
+            Arc::new(SlowCopies { log, delay, is_slow, full_until, is_full_for_good })
+        });
+        let mut member = join_group(&node, b'a').await;
+        let mut publisher = node.connect(5, b'p').await;
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'1']).await;
+        publisher.expect(PUBACK).await;
+        tokio::time::sleep_until(full_until).await;
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 2, 0, b'2']).await;
+        assert_eq!(member.receive().await, if is_full_for_good { b'2' } else { b'1' });
+    }
 }

@@ -74,6 +74,25 @@ async fn a_disk_full_of_messages_still_stores_sessions_and_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_recent_checkpoint_shows_that_no_space_can_be_freed() {
+    let mut engine = small_engine_with(|all| all.checkpoint_every = Duration::from_hours(1)).await;
+    let log = engine.stores.local_log.clone().unwrap();
+    let has_failed = || log.has_failed_to_free_space(Duration::from_secs(5));
+    engine.checkpoint();
+    assert!(has_failed());
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert!(!has_failed(), "the next checkpoint is late");
+
+    let payload = "m".repeat(MESSAGE_BYTES as usize);
+    while matches!(engine.append(&[&payload]).await, AppendOutcome::Stored(_)) {}
+    engine.checkpoint();
+    assert!(has_failed(), "nothing is routed");
+    engine.route().await;
+    engine.checkpoint();
+    assert!(!has_failed(), "routed messages can be relocated");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_message_that_is_too_large_for_the_disk_does_not_stop_others() {
     let mut engine = small_engine().await;
     engine.disk.limit_space(Some(10 << 20));

@@ -43,12 +43,21 @@ pub(crate) struct Reserve {
     is_freeing: AtomicBool,
     /// Since when every check has found less than half of `base_bytes` free.
     half_used_since: Mutex<Option<Instant>>,
+    /// When the last checkpoint began, if it has not come closer to freeing space.
+    tried_in_vain: Mutex<Option<Instant>>,
 }
 
 impl Reserve {
     pub(super) fn new(segments: Arc<Segments>, base_bytes: u64) -> Self {
-        let (compaction_bytes, is_reached, is_freeing, half_used_since) = Default::default();
-        Self { segments, base_bytes, compaction_bytes, is_reached, is_freeing, half_used_since }
+        Self {
+            segments,
+            base_bytes,
+            compaction_bytes: AtomicU64::new(0),
+            is_reached: AtomicBool::new(false),
+            is_freeing: AtomicBool::new(false),
+            half_used_since: Mutex::new(None),
+            tried_in_vain: Mutex::new(None),
+        }
     }
 
     pub(crate) fn set_compaction_bytes(&self, bytes: u64) {
@@ -85,6 +94,16 @@ impl Reserve {
         let is_freeing = may_succeed && !self.is_reached() && !self.has_free(near_bytes);
         self.is_freeing.store(is_freeing, Ordering::Relaxed);
         is_freeing
+    }
+
+    /// Call this after each checkpoint.
+    pub(crate) fn note_checkpoint(&self, started: Instant, has_advanced: bool) {
+        *self.tried_in_vain.lock() = (!has_advanced).then_some(started);
+    }
+
+    /// See `LocalLog::has_failed_to_free_space`.
+    pub(crate) fn has_failed_to_free_space(&self, within: Duration) -> bool {
+        self.tried_in_vain.lock().is_some_and(|started| started.elapsed() <= within)
     }
 
     /// See `LocalLog::lacks_room`.

@@ -101,6 +101,11 @@ pub trait LocalLog: PublishLog {
         None
     }
 
+    /// Whether the last attempt to free disk space began within this time, and was in vain.
+    fn has_failed_to_free_space(&self, _within: Duration) -> bool {
+        true
+    }
+
     /// Opens the consumer of a partition, which continues after its last commit.
     ///
     /// # Panics
