@@ -164,13 +164,13 @@ pub(super) fn watermarks_or_give_up(
 ) -> Result<(u64, u64), StorageError> {
     let deadline = Instant::now() + timeout;
     loop {
+        // A request can outlast the deadline. It must not be the last: its leader may be frozen.
+        let is_last = Instant::now() > deadline;
         match client.fetch_watermarks(topic, partition, WATERMARKS_TIMEOUT) {
             Ok((low, end)) => {
                 return Ok((u64::try_from(low).unwrap_or(0), u64::try_from(end).unwrap_or(0)));
             }
-            Err(error) if is_permanent(&error) || Instant::now() > deadline => {
-                return Err(unreadable(topic, &error));
-            }
+            Err(error) if is_permanent(&error) || is_last => return Err(unreadable(topic, &error)),
             Err(error) if is_missing(&error) && give_up() => return Err(unreadable(topic, &error)),
             // librdkafka remembers a topic as missing until its metadata is requested again.
             Err(_) => {
@@ -238,12 +238,15 @@ pub(super) fn is_missing(error: &KafkaError) -> bool {
 #[cfg(test)]
 mod tests {
     use rdkafka::mocking::MockCluster;
+    use rdkafka::producer::DefaultProducerContext;
 
     use super::*;
     use crate::KafkaConfig;
     use crate::kafka::KafkaSettings;
     use crate::kafka::admin::TopicAdmin;
     use crate::kafka::damaged_batch::store_damaged_batch;
+
+    const FROZEN: Duration = Duration::from_secs(600);
 
     #[test]
     fn a_scan_fails_after_a_checksum_error() {
@@ -260,15 +263,43 @@ mod tests {
         assert!(error.to_string().contains("checksum"), "{error}");
     }
 
-    #[test]
-    fn a_slow_kafka_still_tells_the_end_of_a_partition() {
-        let mock = MockCluster::new(1).expect("creates a mock cluster");
-        mock.create_topic("log", 1, 1).expect("creates a topic");
+    /// Two brokers, and a client with a short timeout that knows the first as the leader of `log`.
+    fn connected() -> (MockCluster<'static, DefaultProducerContext>, TopicAdmin) {
+        let mock = MockCluster::new(2).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 2).expect("creates a topic");
+        mock.partition_leader("log", 0, Some(1)).expect("sets the leader");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         let admin = TopicAdmin::new(&settings, Arc::default()).expect("creates a client");
         admin.watermarks("log").expect("connects");
+        (mock, admin.with_short_timeout())
+    }
+
+    #[test]
+    fn a_slow_kafka_still_tells_the_end_of_a_partition() {
+        let (mock, admin) = connected();
         mock.broker_round_trip_time(1, Duration::from_millis(2500)).expect("slows the broker");
-        assert_eq!(admin.with_short_timeout().watermarks("log").expect("waits"), (0, 0));
+        assert_eq!(admin.watermarks("log").expect("waits"), (0, 0));
+    }
+
+    #[test]
+    fn a_request_that_has_timed_out_is_sent_again() {
+        let (mock, admin) = connected();
+        mock.broker_round_trip_time(1, FROZEN).expect("freezes the broker");
+        std::thread::scope(|scope| {
+            let answer = scope.spawn(|| admin.watermarks("log"));
+            std::thread::sleep(WATERMARKS_TIMEOUT + Duration::from_millis(500));
+            mock.broker_round_trip_time(1, Duration::ZERO).expect("thaws the broker");
+            assert_eq!(answer.join().expect("returns").expect("asks again"), (0, 0));
+        });
+    }
+
+    #[test]
+    fn the_successor_of_a_frozen_leader_is_asked() {
+        let (mock, admin) = connected();
+        mock.broker_round_trip_time(1, FROZEN).expect("freezes the broker");
+        mock.partition_leader("log", 0, Some(2)).expect("moves the partition");
+        // A lookup of the leader can go to the frozen broker too.
+        assert_eq!((0..3).find_map(|_| admin.watermarks("log").ok()), Some((0, 0)));
     }
 }
