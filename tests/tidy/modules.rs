@@ -31,13 +31,14 @@ pub(crate) fn unreachable(files: &[Source]) -> Vec<String> {
     files.iter().filter(is_unreachable).map(error).collect()
 }
 
-/// Whether a file is the crate root of a library, program, test or benchmark.
+/// Whether a file is the crate root of a library, program, test, benchmark or build script.
 fn is_root(path: &str) -> bool {
     let inner = path.strip_prefix("tests/").or_else(|| path.strip_prefix("benches/"));
     match (inner, path) {
         (_, "src/lib.rs" | "src/main.rs" | "tests/harness/src/lib.rs") => true,
         (None, _) if path.starts_with("crates/") => {
-            path.ends_with("/src/lib.rs") || path.contains("/examples/")
+            let is_build_script = path.ends_with("/build.rs") && !path.contains("/src/");
+            is_build_script || path.ends_with("/src/lib.rs") || path.contains("/examples/")
         }
         (Some(inner), _) => !inner.contains('/') || inner.ends_with("/main.rs"),
         (None, _) => false,

@@ -223,3 +223,38 @@ pub(super) unsafe fn check_owned(error: *mut sys::rd_kafka_error_t) -> KafkaResu
         check(sys::rd_kafka_error_code(error.get()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rdkafka::ClientConfig;
+    use rdkafka::producer::{BaseProducer, Producer};
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+
+    use super::*;
+    use crate::KafkaConfig;
+    use crate::kafka::KafkaSettings;
+    use crate::kafka::admin::TopicAdmin;
+
+    #[test]
+    fn an_error_instead_of_the_permissions_fails_only_the_request() {
+        let host: BaseProducer =
+            ClientConfig::new().set("test.mock.num.brokers", "1").create().expect("starts a mock");
+        let mock = host.client().mock_cluster().expect("has a mock");
+        // SAFETY: `host` owns the mock cluster.
+        unsafe {
+            let native = sys::rd_kafka_handle_mock_cluster(host.client().native_ptr());
+            sys::rd_kafka_mock_set_controller_id(native, 1);
+        }
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let admin = TopicAdmin::new(&settings, Arc::default()).expect("creates a client");
+        admin.permissions("log").expect("connects");
+        let errors = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN; 100];
+        mock.request_errors(RDKafkaApiKey::Metadata, &errors);
+        admin.permissions("log").expect_err("gets the error");
+        mock.clear_request_errors(RDKafkaApiKey::Metadata);
+        admin.permissions("log").expect("asks again");
+    }
+}

@@ -167,3 +167,58 @@ fn answer(queue: &Owned<sys::rd_kafka_queue_t>) -> Option<BTreeSet<BrokerId>> {
         Some((0..count).map(|index| sys::rd_kafka_Node_id(*nodes.add(index))).collect())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rdkafka::producer::{BaseProducer, Producer};
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+
+    use super::*;
+    use crate::kafka::KafkaClient;
+
+    /// A client that knows the only broker of its mock cluster.
+    fn connected() -> BaseProducer {
+        let client = ClientConfig::new().set("test.mock.num.brokers", "1").create().unwrap();
+        assert_eq!(listed(&client), [1].into());
+        client
+    }
+
+    fn listed(client: &BaseProducer) -> BTreeSet<BrokerId> {
+        let (brokers, source, asked) = Default::default();
+        let queue = Client { native: client.native(), brokers, source, asked }.request(Some(1));
+        let queue = queue.unwrap();
+        loop {
+            match answer(&queue) {
+                Some(listed) => return listed,
+                None => std::thread::sleep(Duration::from_millis(5)),
+            }
+        }
+    }
+
+    /// A Kafka that was frozen lists no broker, until it has heard from them again.
+    #[test]
+    fn a_list_without_brokers_fails_only_the_request() {
+        let client = connected();
+        // SAFETY: the client owns the mock cluster.
+        unsafe {
+            let mock = sys::rd_kafka_handle_mock_cluster(client.native());
+            sys::rd_kafka_mock_broker_remove_from_metadata(mock, 1);
+        }
+        assert_eq!(listed(&client), [].into());
+    }
+
+    #[test]
+    fn an_error_instead_of_the_list_fails_only_the_request() {
+        for error in [
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_REBOOTSTRAP_REQUIRED,
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN,
+        ] {
+            let client = connected();
+            let mock = client.client().mock_cluster().unwrap();
+            mock.request_errors(RDKafkaApiKey::Metadata, &[error; 100]);
+            assert_eq!(listed(&client), [].into(), "{error:?}");
+        }
+    }
+}
