@@ -172,6 +172,7 @@ fn answer(queue: &Owned<sys::rd_kafka_queue_t>) -> Option<BTreeSet<BrokerId>> {
 mod tests {
     use std::time::Duration;
 
+    use rdkafka::mocking::MockCluster;
     use rdkafka::producer::{BaseProducer, Producer};
     use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
@@ -220,5 +221,15 @@ mod tests {
             mock.request_errors(RDKafkaApiKey::Metadata, &[error; 100]);
             assert_eq!(listed(&client), [].into(), "{error:?}");
         }
+    }
+
+    /// The ID may be null, and version 1 of the answer does not have it.
+    #[test]
+    fn a_cluster_without_an_id_lists_its_brokers() {
+        let mock = MockCluster::new(1).unwrap();
+        mock.apiversion(RDKafkaApiKey::Metadata, Some(0), Some(1)).unwrap();
+        let client =
+            ClientConfig::new().set("bootstrap.servers", mock.bootstrap_servers()).create();
+        assert_eq!(listed(&client.unwrap()), [1].into());
     }
 }
