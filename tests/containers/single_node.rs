@@ -22,7 +22,7 @@ pub(crate) fn image() {
     let output = run("
         copy=$(mktemp -d)
         cp -r Cargo.toml Cargo.lock Dockerfile .dockerignore benches config crates src tests $copy
-        echo '// changed' >>$copy/src/main.rs
+        echo // changed in $copy >>$copy/src/main.rs
         docker build --progress plain --tag changed $copy 2>&1
         docker image rm changed
         rm -r $copy");
