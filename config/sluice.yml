@@ -414,7 +414,8 @@ listener:
   # the load balancers and HTTP proxies that are trusted to report client addresses.
   proxy_trusted_networks: "${MQTT_PROXY_TRUSTED_NETWORKS:127.0.0.0/8,::1,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7}"
   # [ms, 50 to 86400000, default 10000] How often Sluice checks whether certificates, keys or
-  # revocation lists have changed. New connections use the new files. Open connections stay open.
+  # revocation lists have changed. Connections stay open, unless their client certificate is
+  # revoked or no longer trusted.
   certificates_reload_period_ms: "${LISTENER_CERTIFICATES_RELOAD_PERIOD_MS:10000}"
   tcp:
     # [true or false, default true] Accept MQTT over TCP.
@@ -1047,7 +1048,8 @@ security:
   # `true`: all clients. Wrong credentials are still refused, but only if a provider is enabled.
   # `false`: none.
   allow-anonymous: "${SECURITY_ALLOW_ANONYMOUS:loopback}"
-  # [text, default empty] Optional YAML file with credentials, which Sluice imports at each start.
+  # [text, default empty] Optional YAML file with credentials, which Sluice applies at each start and
+  # reload. All nodes of a cluster need the same file.
   credentials-file: "${SECURITY_CREDENTIALS_FILE:}"
   mqtt:
     # [a list of names, default basic,x509,jwt,http] Order in which Sluice asks the enabled
@@ -1108,7 +1110,7 @@ security:
       # [name:value;name:value;…, default empty] Additional headers for each request.
       jwks-headers: "${SECURITY_MQTT_JWT_JWKS_HEADERS:}"
       # [ms, 1000 to 86400000, default 300000] How often Sluice loads the key set. If the server is
-      # unavailable, Sluice keeps the previous keys. An empty set revokes them for new connections.
+      # unavailable, Sluice keeps the previous keys. Removing a key disconnects its clients.
       jwks-refresh-ms: "${SECURITY_MQTT_JWT_JWKS_REFRESH_MS:300000}"
       # [text, default empty] Required value of the `iss` claim. If empty, any value is accepted.
       issuer: "${SECURITY_MQTT_JWT_ISSUER:}"

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::fs::{Access, access};
 use sluice_accounts::check_account_name;
-use sluice_security::{check_credentials_file, check_password_length};
+use sluice_security::{check_credentials_file, check_new_password};
 use sluice_telemetry::clock::wall_ms;
 
 use crate::config::{Config, ConfigErrors, EngineKind};
@@ -29,7 +29,7 @@ pub fn check(config: &Config) -> Result<Vec<String>, ConfigErrors> {
     let accounts = &config.accounts;
     report("security.admin.username", without_warnings(check_account_name(&accounts.username)));
     if let Some(password) = &accounts.password {
-        report("security.admin.password", without_warnings(check_password_length(password)));
+        report("security.admin.password", without_warnings(check_new_password(password)));
     }
     report("security.credentials-file", check_credentials_file(&config.security));
     if let Some(file) = &config.plan_file {

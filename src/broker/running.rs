@@ -114,7 +114,9 @@ impl Broker {
             Some(IncompleteCommand::Import) => accept_incomplete_import(&*tables),
             None => {}
         }
-        let node = engine.unless_fenced(loaded.start()).await??;
+        let access_is_loaded = CancellationToken::new();
+        let started = loaded.start(access_is_loaded.clone().cancelled_owned());
+        let node = engine.unless_fenced(started).await??;
         let services = engine.services(&config);
         let events = Arc::clone(node.sessions().history());
         events.restores.announce(&events.audit, &*tables);
@@ -193,6 +195,7 @@ impl Broker {
         // Before the listeners, so that even the first subscriber finds a retained state.
         background.extend(start_system_topics(&config, &node, &monitoring));
         let listeners = listeners.start(&node.sessions());
+        access_is_loaded.cancel();
         health.set_listening(true);
         let access_check = sluice_session::delayed_access_check(Arc::clone(node.security()));
         let publisher = Arc::clone(node.sessions().publisher());

@@ -393,6 +393,7 @@ fn an_error_in_the_credentials_file_names_the_field_but_no_password() {
 #[test]
 fn a_value_in_the_credentials_file_can_mention_a_field() {
     for name in ["no password", "gate 12:30", "username:a", "'old password: none'"] {
-        check_file(&format!("credentials:\n- userName: a\n  name: {name}\n")).unwrap();
+        check_file(&format!("credentials:\n- userName: a\n  password: p\n  name: {name}\n"))
+            .unwrap();
     }
 }

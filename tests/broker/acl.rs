@@ -146,9 +146,10 @@ fn placeholder_values_cannot_widen_a_rule() {
     for rules in lists {
         let (broker, _, _) = with_rules(&rules);
         for id in ["#", "+", "+/x", "a/b"] {
-            let mut client = Client::open(&broker, Level::V5);
-            client.send(&as_u(Level::V5, id).bytes());
-            assert!(matches!(client.recv(), Packet::Connack { code: 0x87, .. }), "{id}: {rules}");
+            let mut client = Client::connect(&broker, &as_u(Level::V5, id));
+            for filter in ["dev/#", "dev/+/#", "dev/+/x/#", "dev/a/b/#", "dev/x-u-a/b/#"] {
+                assert_eq!(client.subscribe(filter, 0), 0x87, "{id} has {filter} with {rules}");
+            }
         }
         let mut wildcard_client = Client::connect(&broker, &as_u(Level::V5, "a.*"));
         for other in ["dev/other/#", "dev/abc/#", "dev/+/#", "dev/#"] {
@@ -187,8 +188,7 @@ fn denied_publishes_are_rejected_and_not_stored() {
     broker.await_dropped("Not authorized", 6);
 }
 
-/// ACL-7: an empty list of rules allows nothing, and a missing list allows everything. Invalid
-/// rules are rejected and change nothing.
+/// ACL-7: an empty list of rules allows nothing. Invalid rules are rejected and change nothing.
 #[test]
 fn an_empty_list_denies_everything() {
     for rules in
@@ -198,7 +198,11 @@ fn an_empty_list_denies_everything() {
         let mut client = Client::connect(&broker, &as_u(Level::V5, "c"));
         assert_eq!(client.publish("t", "m", 1), 0x87);
         assert_eq!(client.subscribe("t", 1), 0x87);
-        operator.change_credential(&id, "u", &json!({ "userName": "u" }));
+        operator.change_credential(
+            &id,
+            "u",
+            &json!({ "userName": "u", "authRules": allow(&["#"]) }),
+        );
         assert_eq!(client.subscribe("t", 1), 1);
         assert_eq!(client.publish("t", "m", 1), 0);
         client.recv_and_ack();
@@ -303,7 +307,11 @@ fn deleting_a_credential_cancels_wills_but_a_new_password_does_not() {
     subscriber.subscribe("#", 1);
     let with_will = |topic: &str| as_u(Level::V5, topic).will(Will::new(topic, "gone").qos(1));
     let _first = Client::connect(&broker, &with_will("changed"));
-    operator.change_credential(&id, "u", &json!({ "userName": "u", "password": "new" }));
+    operator.change_credential(
+        &id,
+        "u",
+        &json!({ "userName": "u", "password": "new", "authRules": allow(&["#"]) }),
+    );
     assert_eq!(subscriber.recv_and_ack().topic(), "changed");
     let _second = Client::connect(&broker, &with_will("deleted").password("new"));
     operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
@@ -421,7 +429,7 @@ fn changed_rules_apply_to_messages_of_shared_groups() {
     broker.await_metric("connectedSessions", 2.0);
     publish(&mut publisher, "s/c/secret/z", 1, 5..10);
     restricted.expect_silence(QUIET);
-    operator.change_credential(&id, "u", &json!({ "userName": "u" }));
+    operator.change_credential(&id, "u", &json!({ "userName": "u", "authRules": allow(&["#"]) }));
     let mut received = Received::default();
     received.collect(&mut [restricted], 5);
     broker.await_dropped("Not authorized", 5);

@@ -199,14 +199,23 @@ fn credentials_are_managed_through_the_rest_api() {
     }
     operator.get(&format!("{path}?pageSize=1000&page=100")).refused(400);
     operator
-        .post(path, &json!({ "name": "n1", "credentialsValue": { "userName": "w" } }))
+        .post(
+            path,
+            &json!({ "name": "n1", "credentialsValue": { "userName": "w", "password": "p" } }),
+        )
         .refused(409);
     operator
-        .post(path, &json!({ "name": "w", "credentialsValue": { "userName": "u0" } }))
+        .post(
+            path,
+            &json!({ "name": "w", "credentialsValue": { "userName": "u0", "password": "p" } }),
+        )
         .refused(409);
     operator.post(path, &json!({ "name": "w", "credentialsValue": {} })).refused(400);
     operator
-        .post(path, &json!({ "name": "", "credentialsValue": { "userName": "w" } }))
+        .post(
+            path,
+            &json!({ "name": "", "credentialsValue": { "userName": "w", "password": "p" } }),
+        )
         .refused(400);
     operator
         .post(path, &json!({ "id": "0", "name": "w", "credentialsValue": { "userName": "w" } }))

@@ -23,7 +23,7 @@ fn start_broker(start: Start) -> (Broker, Operator) {
 
 fn credential(operator: &Operator, id: Option<&str>, user: &str, client_type: &str) -> String {
     let value = json!({ "userName": user });
-    let mut body = json!({ "name": user, "clientType": client_type, "credentialsValue": value });
+    let mut body = json!({ "name": user, "clientType": client_type, "hasPassword": false, "credentialsValue": value });
     if let Some(id) = id {
         body["id"] = json!(id);
     }

@@ -132,7 +132,8 @@ fn the_credentials_file_is_loaded_at_each_start() {
                 \x20   - { action: allow, filter: 'dev/${clientId}/#' }\n\
                 - name: app\n\
                 \x20 clientType: APPLICATION\n\
-                \x20 clientId: app-1\n";
+                \x20 clientId: app-1\n\
+                \x20 hasPassword: false\n";
     std::fs::write(&path, file).unwrap();
     let start = operator::setup_basic().env("SECURITY_CREDENTIALS_FILE", path.display());
     let mut broker = start.clone().start();
@@ -609,7 +610,7 @@ fn scram_authenticates_both_sides_and_can_be_repeated() {
     let operator = Operator::login(&broker);
     for name in ["scram-user", "second-user"] {
         let value = json!({ "userName": name, "password": "pencil", "algorithm": "SHA-256",
-            "authRules": { "subAuthRulePatterns": ["ok/.*"] } });
+            "authRules": { "pubAuthRulePatterns": ["ok/.*"], "subAuthRulePatterns": ["ok/.*"] } });
         let body = json!({ "name": name, "credentialsType": "SCRAM", "credentialsValue": value });
         operator.post("/api/mqtt/client/credentials", &body).ok();
     }

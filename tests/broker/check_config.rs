@@ -55,7 +55,10 @@ fn check_config_checks_the_administrator() {
 
 #[test]
 fn check_config_warns_of_open_access() {
-    let output = check_file("\u{feff}credentials:\n- clientId: 89490200001234567890\n").unwrap();
+    let output = check_file(
+        "\u{feff}credentials:\n- clientId: 89490200001234567890\n  hasPassword: false\n",
+    )
+    .unwrap();
     assert!(output.contains(r#""89490200001234567890" can connect with any password"#), "{output}");
     let output = check("security.mqtt.jwt.audience: #mqtt", &["--config", "file"], &[]).unwrap();
     assert!(output.contains("warning: security.mqtt.jwt.audience has no value"), "{output}");

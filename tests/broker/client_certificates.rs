@@ -150,8 +150,7 @@ fn only_names_in_the_verified_chain_are_accepted() {
     tls.connect(&device, &connect).disconnect();
 }
 
-/// A changed revocation list applies to new connections only. Deleting the credential also closes
-/// open ones.
+/// A changed revocation list applies without a reload.
 #[test]
 fn revoked_certificates_are_rejected() {
     let tls = TlsBroker::start("required", |start, authority| {
@@ -165,13 +164,13 @@ fn revoked_certificates_are_rejected() {
     tls.broker.eventually("the certificate is revoked", |_| {
         tls.connack(Some(&lost), &Connect::v5("again")).is_none()
     });
-    before.ping();
-    tls.connect(&kept, &Connect::v5("kept")).disconnect();
+    before.expect_disconnect(&[0x87]);
+    let mut other = tls.connect(&kept, &Connect::v5("kept"));
     tls.broker.eventually("the failure is counted", |broker| {
         broker.metric("listenerHandshakeFailures_total").unwrap() >= 1.0
     });
     tls.operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
-    before.expect_disconnect(&[0x87]);
+    other.expect_disconnect(&[0x87]);
     assert_eq!(tls.connack(Some(&kept), &Connect::new(Level::V311, "c")), Some(5));
 }
 

@@ -63,8 +63,8 @@ fn an_error_names_its_line_or_column() {
         (&format!("name,username\nm,a{gap}n,a"), "Line 202: line 2 is for the same client"),
         (&format!("username\na\n{long}\nb"), "Line 3: the line is longer than 64512 bytes"),
         ("username,password\na,pw\nusername,password", "Line 3: this line names the columns"),
-        ("username,pub_auth_rule_patterns\na,t\na,", "Line 3: this removes a restriction of an"),
-        (&format!("username,pub_auth_rule_patterns\na,t{gap}a,"), "restriction of line 2"),
+        ("username,pub_auth_rule_patterns\na,t\na,.*", "Line 3: this removes a restriction of an"),
+        (&format!("username,pub_auth_rule_patterns\na,t{gap}a,.*"), "restriction of line 2"),
         ("", "the file is empty"),
         ("username,Kennwort\na,pw", "unknown column \"Kennwort\""),
         ("username,password,Topics\na,pw,t", "unknown column \"Topics\""),
@@ -74,7 +74,7 @@ fn an_error_names_its_line_or_column() {
         ("username,password,Themen\na,pw,a/b", "unknown column \"Themen\""),
         ("username,password,Themen\na,pw,t/#", "unknown column \"Themen\""),
     ] {
-        import(&ctl, file, &[], expected);
+        import(&ctl, file, &["--no-password"], expected);
     }
     import(&ctl, b"username\nK\xfcche", &[], "line 2 is not valid UTF-8; save the file as");
     assert_eq!(ctl.run(&["credentials", "list"]), "none found\n");
@@ -92,14 +92,14 @@ fn a_strict_import_leaves_nothing_open() {
 fn a_large_import_shows_progress_without_a_terminal() {
     let (_broker, ctl) = start();
     let lines: String = (0..600).map(|number| format!("device-{number}\n")).collect();
-    import(&ctl, format!("client_id\n{lines}"), &[], "imported 501 of 601 lines");
+    import(&ctl, format!("client_id\n{lines}"), &["--no-password"], "imported 501 of 601 lines");
 }
 
 #[test]
 fn a_long_list_of_credentials_hides_none_silently() {
     let (_broker, ctl) = start();
     let lines: String = (0..1001).map(|number| format!("device-{number}\n")).collect();
-    import(&ctl, format!("client_id\n{lines}"), &[], "1001 created");
+    import(&ctl, format!("client_id\n{lines}"), &["--no-password"], "1001 created");
     assert!(text(&ctl.run_with(&["credentials", "list"], "")).contains("showing 50 of 1001"));
     assert_eq!(ctl.run(&["credentials", "list", "--all"]).matches("any password").count(), 1001);
 }

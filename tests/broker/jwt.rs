@@ -180,8 +180,13 @@ fn key_set_changes_are_followed() {
     }
     let other_issuer = Issuer::new(Algorithm::ES256, Some("first"));
     refused(&broker, &connect_with(other_issuer.token(&claims)), 0x86);
+    let mut connected = Client::connect(&broker, &connect_with(first[0].token(&claims)));
+    let before = service.requests().len();
+    broker.eventually("the same keys are loaded", |_| service.requests().len() > before + 1);
+    connected.ping();
     let second = [Issuer::new(Algorithm::ES256, Some("second"))];
     *response.lock() = (200, key_set(&second));
+    connected.expect_disconnect(&[0x87]);
     broker.eventually("the new key is accepted", |broker| {
         is_accepted(broker, second[0].token(&claims))
     });

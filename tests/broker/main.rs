@@ -89,6 +89,7 @@ mod operations;
 mod ordering;
 mod packet_trace;
 mod payloads;
+mod present_access;
 mod problems;
 mod properties;
 mod qos;

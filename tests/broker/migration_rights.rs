@@ -51,7 +51,9 @@ struct Rights {
 
 /// `None`: the client is refused.
 fn rights(port: u16, (user, password): (&str, &str), expected_messages: usize) -> Option<Rights> {
-    let connect = Connect::v5("device").will(Will::new("nobody/may/use/this", "gone"));
+    // Sluice reserves an ID that a credential names, so the other users cannot share dan's.
+    let id = if user == "dan" { "dan-device" } else { "device" };
+    let connect = Connect::v5(id).will(Will::new("nobody/may/use/this", "gone"));
     let connect = if user.is_empty() { connect } else { connect.user(user).password(password) };
     let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
     stream.set_nodelay(true).unwrap();
@@ -166,7 +168,8 @@ fn dynamic_security(defaults: [bool; 3]) -> String {
         "defaultACLAccess": { "publishClientSend": defaults[0],
             "publishClientReceive": defaults[1], "subscribe": defaults[2] },
         "clients": [
-            client("ann", json!({ "roles": [wide, narrow], "clientid": "device" })),
+            client("ann", json!({ "roles": [wide, narrow] })),
+            client("dan", json!({ "clientid": "dan-device" })),
             client("bob", json!({ "roles": [narrow, { "rolename": "wide", "priority": 1 }] })),
             client("cat", json!({})),
             client("disabled", json!({ "disabled": true })),
@@ -189,11 +192,11 @@ fn dynamic_security_keeps_its_roles_groups_and_defaults() {
     let folders = fs::read_dir("/usr/lib").unwrap().flatten().map(|entry| entry.path());
     let mut plugins = folders.map(|folder| folder.join("mosquitto_dynamic_security.so"));
     let plugin = plugins.find(|path| path.exists()).expect("mosquitto is installed");
-    let logins = ["", "ann", "bob", "cat", "disabled", "elsewhere", "no-password", "zoe"];
+    let logins = ["", "ann", "bob", "cat", "dan", "disabled", "elsewhere", "no-password", "zoe"];
     for (defaults, more, accepted) in [
-        ([false, true, false], "allow_anonymous true", 4),
-        ([true, false, true], "", 3),
-        ([false; 3], "allow_anonymous true\npassword_file @/passwd\nacl_file @/acl", 5),
+        ([false, true, false], "allow_anonymous true", 5),
+        ([true, false, true], "", 4),
+        ([false; 3], "allow_anonymous true\npassword_file @/passwd\nacl_file @/acl", 6),
     ] {
         let listener =
             format!("plugin {}\nplugin_opt_config_file @/json\n{more}", plugin.display());

@@ -42,13 +42,13 @@ fn ctl_says_what_a_new_credential_leaves_open() {
         text(&ctl.run_with(&[&command, options].concat(), "pw\n"))
     };
     let excess = |name| excess_access(Some(try_connect(&broker, name, name, "pw").unwrap()));
-    assert!(create("a", &[]).contains("can subscribe to all topics; --strict"));
+    assert!(create("a", &["--subscribe", "#"]).contains("can subscribe to all topics"));
     assert_eq!(excess("a"), ["subscribe"]);
-    assert!(!create("b", &["--strict"]).contains("note"));
+    assert!(!create("b", &[]).contains("note"));
     assert!(excess("b").is_empty());
     assert!(create("c", &["--password", ""]).contains("the password is empty"));
     assert!(create("c", &["--no-password"]).contains("can connect with any password"));
-    assert_eq!(excess("c"), ["subscribe"]);
+    assert!(excess("c").is_empty());
     assert!(ctl.run(&["credentials", "list"]).contains("connect with any password"));
 }
 
@@ -76,7 +76,7 @@ fn responses_and_the_requests_of_tbmq_are_accepted() {
         ("X_509", json!({ "certCnPattern": "c" })),
     ] {
         let body = json!({ "name": "n", "credentialsType": kind, "credentialsValue": value,
-            "additionalInfo": { "description": "" } });
+            "hasPassword": value["password"].is_string(), "additionalInfo": { "description": "" } });
         let mut saved = operator.post(CREDENTIALS, &body).ok();
         assert_eq!(operator.post(CREDENTIALS, &saved).ok(), saved);
         // A copy lacks the password, and must not accept any password instead.

@@ -102,8 +102,9 @@ fn the_first_user_becomes_the_owner_of_an_anonymous_session() {
     let anonymous = Connect::v5("c").persistent();
     Client::connect(&broker, &anonymous).disconnect();
     Client::connect(&broker, &anonymous).disconnect();
-    let client = Client::connect(&broker, &connect(Level::V5, "owner").persistent());
+    let mut client = Client::connect(&broker, &connect(Level::V5, "owner").persistent());
     assert!(client.session_present);
+    client.subscribe("t", 1);
     client.disconnect();
     expect_not_authorized(&broker, &anonymous);
     expect_not_authorized(&broker, &connect(Level::V5, "other"));
@@ -123,7 +124,10 @@ fn a_renewed_token_keeps_its_session() {
         let token = jsonwebtoken::encode(&Header::default(), claims, &key).unwrap();
         Connect::v5("c").user("any").password(token).persistent()
     };
-    Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "1" }))).disconnect();
+    let mut client =
+        Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "1" })));
+    client.subscribe("t", 1);
+    client.disconnect();
     expect_not_authorized(&broker, &connect_with_token(&json!({ "sub": "b" })));
     expect_not_authorized(&broker, &connect_with_token(&json!({})));
     assert!(

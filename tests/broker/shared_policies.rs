@@ -21,7 +21,7 @@ pub(crate) fn start_with_users(start: Start) -> (Broker, Operator) {
     let operator = Operator::login(&broker);
     for (user, kind) in [("app", "APPLICATION"), ("dev", "DEVICE")] {
         let value = json!({ "userName": user });
-        let body = json!({ "name": user, "clientType": kind, "credentialsValue": value });
+        let body = json!({ "name": user, "clientType": kind, "hasPassword": false, "credentialsValue": value });
         operator.post("/api/mqtt/client/credentials", &body).ok();
     }
     (broker, operator)

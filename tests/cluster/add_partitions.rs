@@ -29,9 +29,7 @@ fn start() -> Broker {
     let node = start.allow_log("open access").start();
     let admin = Operator::login(&node);
     admin.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    admin.post("/api/mqtt/client/credentials", &body).ok();
+    admin.application_user();
     node
 }
 

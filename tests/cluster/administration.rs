@@ -188,10 +188,7 @@ fn shared_subscription_entities_are_the_same_on_every_node() {
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true"), (without_entity, "false")];
     let nodes = nodes_with(2, &env, &[]);
     let operators = operators(&nodes);
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    let credential = operators[0].post("/api/mqtt/client/credentials", &body).ok();
-    let path = format!("/api/mqtt/client/credentials/{}", credential["id"].as_str().unwrap());
+    let path = format!("/api/mqtt/client/credentials/{}", operators[0].application_user());
     nodes[1].eventually("the credential is known", |_| operators[1].get(&path).status == 200);
     let connect = |node: usize| {
         let id = format!("member{node}");

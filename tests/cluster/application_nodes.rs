@@ -32,9 +32,7 @@ fn nodes() -> (Vec<Broker>, String) {
     let nodes: Vec<Broker> = ["a", "b"].into_iter().map(start).collect();
     let operator = Operator::login(&nodes[0]);
     operator.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &body).ok();
+    operator.application_user();
     let other = Operator::login(&nodes[1]);
     nodes[1].eventually("the credential is known to every node", |_| {
         let list = other.get("/api/mqtt/client/credentials?pageSize=10").ok();

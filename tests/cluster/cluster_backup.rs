@@ -150,9 +150,7 @@ impl Cluster {
     fn with_users(node: Broker) -> Broker {
         let operator = Operator::login(&node);
         operator.credential("dev", &json!({ "userName": "dev" }));
-        let value = json!({ "userName": "app" });
-        let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-        operator.post("/api/mqtt/client/credentials", &body).ok();
+        operator.application_user();
         node
     }
 

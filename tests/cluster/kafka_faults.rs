@@ -242,9 +242,7 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
         .start();
     let operator = Operator::login(&broker);
     operator.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &body).ok();
+    operator.application_user();
     let mut client = Client::connect(&broker, &Connect::v5("a").user("app").persistent());
     client.subscribe("t", 1);
     let mut other = Client::connect(&broker, &Connect::v5("d").user("dev").persistent());
@@ -293,9 +291,7 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
         .start();
     let operator = Operator::login(&broker);
     operator.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &body).ok();
+    operator.application_user();
     let mut removed = Client::connect(&broker, &Connect::v5("gone").user("app").persistent());
     removed.subscribe("t", 1);
     let mut other = Client::connect(&broker, &Connect::v5("other").user("app").persistent());

@@ -336,9 +336,7 @@ fn a_reload_changes_the_settings_of_topics_or_says_why_not() {
         operator.post("/api/reload", &json!({})).ok()
     };
     let integration = cluster.add_integration(&node);
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &body).ok();
+    operator.application_user();
     let topic_of = |id: &str| {
         let mut client = Client::connect(&node, &Connect::v5(id).user("app").persistent());
         client.subscribe(id, 1);

@@ -107,9 +107,7 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
         ("SECURITY_MQTT_BASIC_ENABLED", "true"),
     ];
     let nodes = nodes_with(2, &settings, &[]);
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    Operator::login(&nodes[0]).post("/api/mqtt/client/credentials", &body).ok();
+    Operator::login(&nodes[0]).application_user();
     let other = Operator::login(&nodes[1]);
     nodes[1].eventually("the credential is known to every node", |_| {
         other.get("/api/mqtt/client/credentials?pageSize=10").ok()["totalElements"] == 1

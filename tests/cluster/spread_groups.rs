@@ -26,9 +26,7 @@ fn cluster(count: usize) -> Vec<Broker> {
         nodes_with(count, &SETTINGS, &["missed its heartbeats", "open access", "node-down"]);
     let operator = Operator::login(&nodes[0]);
     operator.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let app = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &app).ok();
+    operator.application_user();
     nodes.iter().for_each(|node| node.await_metric("mqttClientCredentials", 2.0));
     nodes
 }

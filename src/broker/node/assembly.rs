@@ -243,8 +243,11 @@ impl LoadedNode {
         self.incomplete_marker.incomplete()
     }
 
-    /// Starts all tasks.
-    pub async fn start(self) -> Result<Node, StorageError> {
+    /// Starts all tasks. No Will is published before `access_is_loaded` completes.
+    pub async fn start(
+        self,
+        access_is_loaded: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<Node, StorageError> {
         let mut node = self.node;
         match self.workers {
             Workers::Local(local) => {
@@ -254,7 +257,7 @@ impl LoadedNode {
             Workers::Cluster(start) => start.await?,
         }
         node.history_setting.prepare().await;
-        node.tasks.extend(node.sessions.start());
+        node.tasks.extend(node.sessions.start_with_timers_after(access_is_loaded));
         node.tasks.extend(node.security.start());
         node.tasks.extend(node.accounts.start());
         Ok(node)

@@ -231,7 +231,7 @@ fn more_credentials_than_fit_into_one_request() {
     operator
         .post(
             &format!("{CREDENTIALS}/bulk_import"),
-            &json!({ "file": format!("name,username\n{lines}") }),
+            &json!({ "file": format!("name,username\n{lines}"), "hasPassword": false }),
         )
         .ok();
     operator.credential("last", &json!({ "userName": "last" }));

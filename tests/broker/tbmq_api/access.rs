@@ -42,11 +42,12 @@ fn a_credential_allows_no_more_than_in_tbmq() {
     operator.delete(&format!("{CREDENTIALS}/{}", saved["id"].as_str().unwrap())).ok();
     assert_eq!(answer(&broker, &user("meter", "pw")), 0x86);
 
-    let columns = ["NAME", "USERNAME", "PASSWORD", "SUB_AUTH_RULE_PATTERNS"]
-        .map(|name| json!({ "type": name }));
+    let columns =
+        ["NAME", "USERNAME", "PASSWORD", "PUB_AUTH_RULE_PATTERNS", "SUB_AUTH_RULE_PATTERNS"]
+            .map(|name| json!({ "type": name }));
     let mapping =
         json!({ "columns": columns, "delimiter": ",", "authRulesDelimiter": ";", "header": false });
-    let import = json!({ "file": "lamp,lamp,pw,", "mapping": mapping });
+    let import = json!({ "file": "lamp,lamp,pw,.*,", "mapping": mapping });
     assert_eq!(operator.post(&format!("{CREDENTIALS}/bulk_import"), &import).ok()["created"], 1);
     assert_eq!(rights("lamp"), [0, 0, 0x87]);
     operator.post(CREDENTIALS, &operator.get(&format!("{CREDENTIALS}?name=lamp")).ok()).ok();

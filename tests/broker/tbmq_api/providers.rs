@@ -74,7 +74,7 @@ fn a_jwt_provider_applies_at_once_and_survives_a_crash_and_a_restore() {
     operator.delete(JWT).refused(409);
 
     operator.post(PROVIDER, &jwt_provider(NEXT_SECRET)).ok();
-    pump.ping();
+    pump.expect_disconnect(&[0x87]);
     broker.kill_and_restart();
     let [backup, folder] = ["backup", "restored"].map(|name| ctl.folder.path().join(name));
     succeeds(&back_up(&broker, &backup));

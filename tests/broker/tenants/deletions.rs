@@ -84,6 +84,8 @@ fn check_all_logins(start: Start, deletions: &[Deleted]) {
             for has_overlap in [false, true] {
                 if matches!((login, deleted), (Login::Prefix, Deleted::OwnCredential))
                     || (has_overlap && matches!(login, Login::ClientId))
+                    // The credential for the client ID reserves it, so the device never works.
+                    || (has_overlap && matches!((login, deleted), (Login::Username, Deleted::OwnCredential)))
                 {
                     continue;
                 }
@@ -136,6 +138,9 @@ fn a_later_credential_or_one_with_the_same_rules_admits_the_device_again() {
     assert_eq!(answer(&broker, &device), 0x86);
     let name = String::from_utf8_lossy(device.id());
     operator.credential("later", &json!({ "userName": name }));
+    assert_eq!(answer(&broker, &device), 0x87, "the older credential reserves the client ID");
+    let older = operator.get(&format!("{CREDENTIALS}?name=ID%20{name}")).ok();
+    operator.delete(&format!("{CREDENTIALS}/{}", older["id"].as_str().unwrap())).ok();
     assert_eq!(answer(&broker, &device), 0);
 
     operator.credential("fleet", &json!({ "userName": "fleet", "authRules": own_rules() }));

@@ -347,7 +347,7 @@ fn tokens_and_the_http_service_name_a_tenant_only_if_configured() {
 }
 
 /// A TLS listener for `host`, on which clients log in with certificates.
-pub(super) fn with_certificates(ca: &Authority, port: u16, host: &str) -> Start {
+pub(crate) fn with_certificates(ca: &Authority, port: u16, host: &str) -> Start {
     let server = ca.issue("server", "host", host);
     operator::setup()
         .env("SECURITY_MQTT_SSL_ENABLED", true)

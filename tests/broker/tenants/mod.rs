@@ -4,7 +4,7 @@ mod administrators;
 mod adoption;
 mod deletions;
 mod life;
-mod membership;
+pub(crate) mod membership;
 mod mount_point;
 mod names;
 mod neighbours;

@@ -30,7 +30,8 @@ impl<'a> User<'a> {
     /// The user `outside` has no tenant.
     fn create(broker: &'a Broker, name: &'a str, resource: SharedResource) -> Self {
         let operator = Operator::login(broker);
-        let mut credential = json!({ "name": name, "credentialsValue": { "userName": name } });
+        let mut credential =
+            json!({ "name": name, "hasPassword": false, "credentialsValue": { "userName": name } });
         if name != "outside" {
             operator.tenant(name);
             credential["tenant"] = name.into();

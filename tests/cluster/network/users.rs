@@ -54,10 +54,7 @@ impl Users {
         let created = runtime.block_on(admin.create_topics(&topics, &AdminOptions::new()));
         assert_eq!(created.unwrap(), [Ok(TOPIC.to_owned())]);
         let operator = Operator::login(node);
-        let value = json!({ "userName": "app" });
-        let credential =
-            json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-        operator.post("/api/mqtt/client/credentials", &credential).ok();
+        operator.application_user();
         operator.request("PUT", "/api/history", Some(r#"{"enabled": true}"#)).ok();
         let target = json!({
             "bootstrapServers": servers, "topic": TOPIC, "key": "${levels[1]}", "sendOnlyMsgPayload": true,

@@ -64,9 +64,7 @@ fn subscribe_offline(node: &Broker, id: &str, filter: &str) {
 fn fill_queues(Stage { segments, .. }: &Stage, node: &Broker) {
     let operator = Operator::login(node);
     operator.credential("dev-credential", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &body).ok();
+    operator.application_user();
     for (id, filter) in
         [("dev-all", "t"), ("app-all", "t"), ("dev-member", GROUP), ("dev-big", "b")]
     {

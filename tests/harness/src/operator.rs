@@ -123,10 +123,21 @@ impl Operator {
 
     // --- credentials
 
-    /// Creates MQTT_BASIC credentials, and returns their ID.
+    /// Creates MQTT_BASIC credentials, and returns their ID. Without a password, they accept any.
     #[track_caller]
     pub fn credential(&self, name: &str, value: &Value) -> String {
-        let body = json!({ "name": name, "credentialsValue": value });
+        let has_password = value["password"].is_string();
+        let body = json!({ "name": name, "hasPassword": has_password, "credentialsValue": value });
+        let saved = self.post("/api/mqtt/client/credentials", &body).ok();
+        saved["id"].as_str().expect("an id").to_owned()
+    }
+
+    /// Creates the user `app`, whose clients are APPLICATION clients and need no password. Returns
+    /// the ID of its credentials.
+    #[track_caller]
+    pub fn application_user(&self) -> String {
+        let body = json!({ "name": "app", "clientType": "APPLICATION", "hasPassword": false,
+            "credentialsValue": { "userName": "app" } });
         let saved = self.post("/api/mqtt/client/credentials", &body).ok();
         saved["id"].as_str().expect("an id").to_owned()
     }

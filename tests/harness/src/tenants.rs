@@ -27,7 +27,8 @@ impl Operator {
     /// Like [`Self::credential`], in a tenant.
     #[track_caller]
     pub fn tenant_credential(&self, tenant: &str, name: &str, value: &Value) -> String {
-        let body = json!({ "name": name, "tenant": tenant, "credentialsValue": value });
+        let body = json!({ "name": name, "tenant": tenant, "credentialsValue": value,
+            "hasPassword": value["password"].is_string() });
         let saved = self.post("/api/mqtt/client/credentials", &body).ok();
         saved["id"].as_str().expect("an id").to_owned()
     }

@@ -167,6 +167,9 @@ impl Listeners {
             sessions.set_append_source(Arc::<Hibernation>::downgrade(hibernation));
         }
         for listener in self.listeners {
+            if let Some(tls) = &listener.context.tls {
+                tls.observe_trust(sessions.trust_observer(&listener.context.id));
+            }
             tasks.push(task::spawn_essential("listener", listener.accept_loop(sessions.clone())));
         }
         tasks

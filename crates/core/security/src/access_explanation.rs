@@ -1,32 +1,41 @@
 //! Explains to administrators whether a client may use a topic, and which rule applies.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
+use sluice_telemetry::{ListenerId, ListenerKind};
 
 use crate::config::Config;
-use crate::credentials::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
+use crate::credentials::credential::{Credential, CredentialValue, ScramHash};
 use crate::credentials::database_login::Login;
-use crate::credentials::identity::{ConnectAttempt, PeerIdentity};
-use crate::credentials::store::CredentialStore;
-use crate::listeners::{Anonymous, DEFAULT_ACCESS, ListenerAccess};
+use crate::credentials::identity::{
+    AuthError, Cause, ConnectAttempt, Identity, PeerIdentity, ScramLogin, owner_of_user,
+};
+use crate::judge::{self, Judge};
+use crate::listeners::ListenerAccess;
 use crate::login_database::trial::{DatabaseAnswer, Verdict};
 use crate::providers::database::{self, ShownRow};
 use crate::providers::selection::ProviderSelection;
-use crate::providers::{BASIC, SCRAM};
+use crate::providers::witness::{Check, Record};
+use crate::providers::{AuthOutcome, BASIC, SCRAM};
 use crate::rules::permissions::{
     Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule,
 };
 use crate::rules::question::Question;
 use crate::rules::requests::Requests;
 use crate::tenants::Memberships;
-use crate::tenants::fallback::Admitted;
 
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
 const NEEDS_SYS_RULE: &str =
     "Client events need a rule that contains `$SYS`, and no such rule allows this topic.";
 const DEPENDS_ON_CERTIFICATE: &str = "The rules depend on the client's certificate.";
+const NO_CREDENTIAL: &str = "no credential of this tenant matches it";
+const NO_PROVIDER: &str = "No stored credential of an enabled provider matches this client. Tokens, \
+    certificates and the HTTP service have their own rules.";
+const UNUSABLE_VALUE: &str = "Some rules need a client ID, user name or common name that is missing \
+    here, or contains `/`, `+` or `#`. They allow nothing, and deny for any value.";
 
 /// The client, operation and topic to check. `operation` must not be [`Operation::All`].
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +44,8 @@ pub struct AccessQuery<'a> {
     pub client_id: &'a str,
     pub username: Option<&'a str>,
     pub common_name: Option<&'a str>,
+    /// `None`: the client is on this machine.
+    pub address: Option<IpAddr>,
     pub operation: Operation,
     pub topic: &'a str,
     /// From [`crate::DatabaseTrials::answers`]. If it is empty, the database is left out.
@@ -54,13 +65,15 @@ pub struct AccessDecision {
     pub row: Option<ShownRow>,
     /// No rule matches, so [`AccessExplainer::ask_topic_service`] has the last word.
     pub is_left_to_service: bool,
+    /// The value of the block that keeps the client from connecting.
+    pub block: Option<String>,
 }
 
 /// Answers an [`AccessQuery`].
 pub struct AccessExplainer {
     config: Arc<Config>,
     memberships: Arc<Memberships>,
-    credentials: Arc<CredentialStore>,
+    judge: Arc<Judge>,
     providers: Arc<ProviderSelection>,
 }
 
@@ -68,10 +81,10 @@ impl AccessExplainer {
     pub(crate) fn new(
         config: Arc<Config>,
         memberships: Arc<Memberships>,
-        credentials: Arc<CredentialStore>,
+        judge: Arc<Judge>,
         providers: Arc<ProviderSelection>,
     ) -> Self {
-        Self { config, memberships, credentials, providers }
+        Self { config, memberships, judge, providers }
     }
 
     /// Decides whether the client may use the topic, and explains why. Fails if the topic is
@@ -99,7 +112,8 @@ impl AccessExplainer {
         let mut decisions = Vec::new();
         for (name, listener) in &self.config.listeners {
             if listener.tenant_sources.admit(tenant) {
-                let mut decision = self.explain_on(listener, tenant, query)?;
+                let id = ListenerId::new(name, ListenerKind::default());
+                let mut decision = self.explain_on(&id, tenant, query)?;
                 decision.is_left_to_service &= self.config.has_topic_service(name)
                     && (query.operation == Operation::Publish || !is_client_event(query.topic));
                 decision.allowed &= !decision.is_left_to_service;
@@ -108,13 +122,13 @@ impl AccessExplainer {
         }
         let best = decisions.iter().min_by_key(|(_, one)| {
             let is_unknown = one.credential.is_none() && !one.is_from_database;
-            (!one.allowed, !one.is_left_to_service, is_unknown)
+            (!one.allowed, !one.is_left_to_service, is_unknown, one.block.is_none())
         });
         let Some((_, mut best)) = best.cloned() else {
             if !self.config.listeners.is_empty() {
                 return decide(false, "Every listener expects another tenant.");
             }
-            return self.explain_on(&DEFAULT_ACCESS, tenant, query);
+            return self.explain_on(&ListenerId::default(), tenant, query);
         };
         let allowing = decisions.iter().filter(|(_, decision)| decision.allowed);
         let names: Vec<&str> = allowing.map(|(name, _)| *name).collect();
@@ -132,7 +146,6 @@ impl AccessExplainer {
         &self,
         decision: AccessDecision,
         query: &AccessQuery<'_>,
-        address: Option<IpAddr>,
     ) -> AccessDecision {
         let service = self.config.topic_service.as_ref().filter(|_| decision.is_left_to_service);
         let (Some(service), Ok(filter)) = (service, TopicFilter::new(query.topic)) else {
@@ -142,7 +155,7 @@ impl AccessExplainer {
         let client_id = mount.own_client_id(query.client_id).unwrap_or(query.client_id);
         let login = Login {
             tenant: mount.tenant_name().map(Box::from),
-            ..Login::unverified(client_id, query.username, query.common_name, address)
+            ..Login::unverified(client_id, query.username, query.common_name, query.address)
         };
         let (topic, is_publish) = (filter.plain().into(), query.operation == Operation::Publish);
         let question = Question { topic, is_publish, qos: QoS::AtLeastOnce, retain: false };
@@ -154,109 +167,111 @@ impl AccessExplainer {
         AccessDecision { allowed, explanation, ..decision }
     }
 
+    /// The judge decides, as if the client had the right password.
     fn explain_on(
         &self,
-        listener: &ListenerAccess,
+        listener: &ListenerId,
         tenant: Option<&str>,
         query: &AccessQuery<'_>,
     ) -> Result<AccessDecision, String> {
-        let client_id = query.username.filter(|_| listener.uses_username_as_client_id);
+        let access = self.config.listener(listener);
+        let client_id = query.username.filter(|_| access.uses_username_as_client_id);
         let query = &AccessQuery { client_id: client_id.unwrap_or(query.client_id), ..*query };
-        let shares_logins = tenant.is_none()
-            || listener.tenant_sources.assigned(&PeerIdentity::default()).is_some();
-        let credential = self.credential_of(listener, tenant, query);
-        let answer = query.database.iter().find(|answer| answer.client_id == query.client_id);
-        let answer = answer.filter(|_| listener.uses(database::NAME));
-        if let Some(answer) = answer.filter(|it| !matches!(it.verdict, Verdict::Unknown(_)))
-            && credential.as_ref().is_none_or(|stored| self.asks_database_before(stored))
-        {
-            return answer.explain(query);
-        }
-        let (peer, AccessQuery { client_id, username, .. }) = (&PeerIdentity::default(), *query);
-        let attempt = ConnectAttempt { client_id, username, password: None, peer, tenant };
-        let refusal = |credential: Option<&Credential>, is_anonymous| {
-            let admitted = Admitted { tenant, credential, is_anonymous };
-            let error = self.memberships.check_fallback(listener, &attempt, &admitted).err()?;
-            Some(decide(false, &format!("The client cannot connect: {}.", error.detail)))
+        let AccessQuery { client_id, username, address, .. } = *query;
+        let peer = &PeerIdentity { listener: listener.clone(), address, ..PeerIdentity::default() };
+        // On a listener with a realm, a prefix of the user name names no tenant.
+        let named =
+            tenant.filter(|_| access.tenant_sources.expect_a_tenant() || access.realm.is_empty());
+        let decide_with = |password, scram: Option<ScramLogin>| {
+            let attempt = ConnectAttempt { client_id, username, password, peer, tenant: named };
+            let verdict = self.judge.decide_by(&attempt, scram.as_ref(), query)?;
+            let is_same_client = verdict.tenant() == tenant;
+            is_same_client.then_some(verdict).ok_or_else(|| AuthError::denied(NO_CREDENTIAL))
         };
-        if let Some(credential) = credential {
-            let is_basic = matches!(credential.value, CredentialValue::Basic(_));
-            let refusal = refusal(Some(&credential), false).filter(|_| is_basic);
-            return refusal.unwrap_or_else(|| credential.explain(query));
+        let with_scram =
+            |hash| decide_with(None, Some(ScramLogin { hash, username: username?.into() })).ok();
+        let decided = decide_with(Some(b""), None).or_else(|error| {
+            let anonymous = username.is_none().then(|| decide_with(None, None).ok()).flatten();
+            anonymous
+                .or_else(|| [ScramHash::Sha256, ScramHash::Sha512].into_iter().find_map(with_scram))
+                .ok_or(error)
+        });
+        match decided {
+            Ok(verdict) => self.explain_verdict(&verdict, access, query),
+            Err(error) => self.explain_refusal(error, access, query),
         }
-        let anonymous = listener.anonymous.unwrap_or(self.config.anonymous);
-        let has_providers = listener.uses_any(&self.providers.enabled());
-        if shares_logins && !has_providers && anonymous == Anonymous::Refused {
-            return decide(
-                false,
-                "No client can connect: no authentication provider is enabled, and anonymous \
-                 access is disabled.",
-            );
-        }
-        let is_anonymous = query.username.is_none() || listener.accepts_unverified(query.username);
-        let accepts_anonymous = !has_providers || (is_anonymous && anonymous == Anonymous::Allowed);
-        if !shares_logins || !accepts_anonymous {
-            let decision = match answer {
-                Some(unknown) => unknown.explain(query),
-                None => decide(
-                    false,
-                    "No stored credential of an enabled provider matches this client. Tokens, \
-                     certificates and the HTTP service have their own rules.",
-                ),
-            };
-            let has_other_logins =
-                self.providers.enabled().names().into_iter().any(|name| {
-                    listener.uses(name) && ![BASIC, SCRAM, database::NAME].contains(&name)
-                });
-            return if has_other_logins { decision.map(unmatched) } else { decision };
-        }
-        let name = listener.credential_for_anonymous(query.username);
-        let credential = name.map(|name| self.credentials.find_by_name(None, name));
-        if let Some(refusal) = refusal(credential.as_ref().and_then(Option::as_deref), true) {
-            return refusal;
-        }
-        match credential {
-            Some(Some(credential)) => credential.explain(query),
-            Some(None) => decide(false, "The credential for anonymous clients does not exist."),
-            None if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
-            None if has_providers => {
+    }
+
+    fn explain_verdict(
+        &self,
+        verdict: &judge::Verdict,
+        listener: &ListenerAccess,
+        query: &AccessQuery<'_>,
+    ) -> Result<AccessDecision, String> {
+        match (&verdict.credential, query.database_answer()) {
+            (Some(credential), _) => credential.explain(query),
+            (None, Some(answer)) if verdict.provider == database::NAME => answer.explain(query),
+            _ if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
+            _ if listener.uses_any(&self.providers.enabled()) => {
                 decide(true, "Clients without credentials can use all topics.").map(unmatched)
             }
-            None => decide(true, "No authentication provider is enabled, so there are no rules.")
+            _ => decide(true, "No authentication provider is enabled, so there are no rules.")
                 .map(unmatched),
         }
     }
 
-    fn asks_database_before(&self, credential: &Credential) -> bool {
-        let names = self.providers.enabled().names();
-        matches!(credential.value, CredentialValue::Basic(_))
-            && names.into_iter().take_while(|name| *name != BASIC).any(|it| it == database::NAME)
+    fn explain_refusal(
+        &self,
+        error: AuthError,
+        listener: &ListenerAccess,
+        query: &AccessQuery<'_>,
+    ) -> Result<AccessDecision, String> {
+        let answer = query.database_answer().filter(|_| listener.uses(database::NAME));
+        match (error.cause, answer) {
+            (Cause::DatabaseOutage, Some(answer)) => answer.explain(query),
+            (Cause::Providers { .. }, answer) => {
+                let decision =
+                    answer.map_or_else(|| decide(false, NO_PROVIDER), |it| it.explain(query))?;
+                let is_other = |name: &&str| ![BASIC, SCRAM, database::NAME].contains(name);
+                let mut others = self.providers.enabled().names().into_iter().filter(is_other);
+                let is_unknown = answer.is_none_or(|it| matches!(it.verdict, Verdict::Unknown(_)));
+                let is_left_to_service = is_unknown && others.any(|name| listener.uses(name));
+                Ok(AccessDecision { allowed: false, is_left_to_service, ..decision })
+            }
+            (cause, _) => Ok(AccessDecision {
+                block: if let Cause::Blocked(value) = cause { Some(value) } else { None },
+                ..decide(false, &format!("The client cannot connect: {}.", error.detail))?
+            }),
+        }
+    }
+}
+
+impl AccessQuery<'_> {
+    fn database_answer(&self) -> Option<&DatabaseAnswer> {
+        self.database.iter().find(|answer| answer.client_id == self.client_id)
+    }
+}
+
+impl Record for AccessQuery<'_> {
+    fn has_password_of(&self, _: &Credential) -> bool {
+        true
     }
 
-    /// The stored credential that this client would use. Candidates are tried in the order of
-    /// `providers/basic.rs`, followed by SCRAM credentials. Disabled providers are skipped. A query
-    /// has no password, so the first candidate that exists is returned.
-    fn credential_of(
-        &self,
-        listener: &ListenerAccess,
-        tenant: Option<&str>,
-        query: &AccessQuery<'_>,
-    ) -> Option<Arc<Credential>> {
-        let scram = |hash: ScramHash| {
-            Some(CredentialKey::Scram(query.username?.into(), hash.name().into()))
-        };
-        let is_implied = tenant.is_some() && listener.checks_tenant_passwords(&self.providers);
-        let mut keys = Vec::new();
-        if is_implied || listener.asks(&self.providers, BASIC) {
-            keys = CredentialKey::of_basic(query.client_id, query.username);
+    fn answer_of(&self, provider: &str, _: Check, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
+        let answer = self.database_answer().filter(|_| provider == database::NAME);
+        match answer.map(|answer| &answer.verdict) {
+            Some(Verdict::Accepted(_)) => {
+                let identity = Identity {
+                    owner: attempt.username.map(owner_of_user),
+                    tenant: attempt.tenant.map(str::to_owned),
+                    ..Identity::from_attempt(attempt)
+                };
+                AuthOutcome::Success(Box::new(identity), None)
+            }
+            Some(Verdict::Refused(reason)) => AuthOutcome::Failure(reason.clone()),
+            Some(Verdict::Unavailable(reason)) => AuthOutcome::Unavailable(reason.clone()),
+            Some(Verdict::Unknown(_)) | None => AuthOutcome::Skipped("it was not asked".into()),
         }
-        if listener.asks(&self.providers, SCRAM) {
-            keys.extend([ScramHash::Sha256, ScramHash::Sha512].into_iter().filter_map(scram));
-        }
-        let mut found =
-            keys.iter().filter_map(|key| self.credentials.find(tenant, &listener.realm, key));
-        let can_be_named = listener.tenant_sources.expect_a_tenant() || listener.realm.is_empty();
-        found.find(|it| can_be_named || !it.needs_named_tenant())
     }
 }
 
@@ -358,16 +373,15 @@ impl AuthRules {
         let decide = |allowed, rule: Option<String>, explanation: String| {
             Ok(AccessDecision { allowed, rule, explanation, ..AccessDecision::default() })
         };
-        // A client cannot connect unless all of its rules compile, even those that do not match.
-        let values =
-            PlaceholderValues { client_id: query.client_id, username: query.username, cn: None };
+        let AccessQuery { client_id, username, common_name: cn, .. } = *query;
+        let values = PlaceholderValues { client_id, username, cn };
         if let Err(error) = Permissions::compile(self, &values) {
-            let with_certificate = PlaceholderValues { cn: Some("cn"), ..values };
-            let explanation = match Permissions::compile(self, &with_certificate) {
-                Ok(_) => DEPENDS_ON_CERTIFICATE.to_owned(),
-                Err(_) => format!("The client cannot connect: {error}."),
-            };
-            return decide(false, None, explanation);
+            return decide(false, None, format!("The client cannot connect: {error}."));
+        }
+        if let Cow::Owned(usable) = values.usable_rules(self)? {
+            let decision = usable.explain(query)?;
+            let explanation = format!("{} {UNUSABLE_VALUE}", decision.explanation);
+            return Ok(AccessDecision { explanation, ..decision });
         }
         for rule in self.rules.iter().flatten() {
             if rule.matches_query(query)? {
@@ -427,10 +441,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use sluice_storage_testing::memory::{Memory, MemoryConfig};
-    use sluice_telemetry::ListenerKind;
 
     use super::*;
     use crate::Security;
+    use crate::listeners::{Anonymous, DEFAULT_ACCESS};
 
     const WITHOUT_USERNAME: AccessQuery<'static> = AccessQuery {
         client_id: "c",
@@ -438,6 +452,7 @@ mod tests {
         operation: Operation::Publish,
         topic: "t",
         common_name: None,
+        address: None,
         database: &[],
     };
 
@@ -469,18 +484,17 @@ mod tests {
     }
 
     #[test]
-    fn access_is_denied_if_any_rule_does_not_compile() {
+    fn a_rule_with_an_unusable_placeholder_is_mentioned() {
         let explain = |pattern: &str| {
             let publish = Some(vec!["t".to_owned(), pattern.to_owned()]);
-            AuthRules { publish, ..AuthRules::default() }.explain(&WITHOUT_USERNAME).unwrap()
+            let decision =
+                AuthRules { publish, ..AuthRules::default() }.explain(&WITHOUT_USERNAME).unwrap();
+            assert!(decision.allowed, "{decision:?}");
+            decision.explanation.ends_with(UNUSABLE_VALUE)
         };
-        assert!(explain("${clientId}/.*").allowed);
-        let decision = explain("${username}/.*");
-        assert!(!decision.allowed && decision.explanation.contains("user name"), "{decision:?}");
-        let decision = explain("${cn}/.*");
-        assert!(
-            !decision.allowed && decision.explanation == DEPENDS_ON_CERTIFICATE,
-            "{decision:?}"
+        assert_eq!(
+            ["${clientId}/.*", "${username}/.*", "${cn}/.*"].map(explain),
+            [false, true, true]
         );
     }
 

@@ -20,6 +20,7 @@ use super::config::{Config, FastLogin};
 use super::credentials::store::CredentialStore;
 use super::errors::{ManageError, SecurityError};
 use super::installation_key::InstallationKey;
+use super::judge::Judge;
 use super::login_database::outage::report_outages;
 use super::login_database::trial::DatabaseTrials;
 use super::passwords::Passwords;
@@ -28,7 +29,8 @@ use super::providers::editor::ProviderEditor;
 use super::providers::jwt::signatures;
 use super::providers::selection::ProviderSelection;
 use super::providers::{BASIC, database};
-use super::provisioning::file_sync::{CredentialsFile, Fingerprint};
+use super::provisioning::file_rows::FileRows;
+use super::provisioning::file_sync::CredentialsFile;
 use super::provisioning::{CredentialEditor, DELETIONS_PER_WRITE};
 use super::tenants::Memberships;
 use super::writes::Writes;
@@ -46,6 +48,7 @@ pub struct Security {
     pub database_trials: DatabaseTrials,
     pub explainer: AccessExplainer,
     pub installation_key: Arc<InstallationKey>,
+    pub judge: Arc<Judge>,
     pub memberships: Arc<Memberships>,
     pub passwords: Arc<Passwords>,
     pub providers: Arc<ProviderSelection>,
@@ -54,8 +57,8 @@ pub struct Security {
     config: Arc<Config>,
     tables: Arc<dyn TableStore>,
     tenants: Arc<Tenants>,
-    /// Signals that existing connections must be rechecked, because a credential, a block or the
-    /// selection of providers has changed.
+    /// Signals that all connections must be judged again, because a block, a tenant or a provider has
+    /// changed.
     permissions_changed: watch::Sender<()>,
 }
 
@@ -72,7 +75,7 @@ struct SettingsObserver {
     installation_key: Arc<InstallationKey>,
     providers: Arc<ProviderSelection>,
     keyed_hashes: Arc<KeyedHashes>,
-    fingerprint: Arc<Fingerprint>,
+    file_rows: Arc<FileRows>,
     reader: SettingsReader,
     /// The observer for settings that belong to other crates.
     others: Arc<dyn TableObserver>,
@@ -86,7 +89,7 @@ impl SettingsObserver {
         }
         self.credentials.apply_setting(key, value)?;
         self.keyed_hashes.set(key, value);
-        self.fingerprint.set(key, value);
+        self.file_rows.set(key, value);
         self.installation_key.set(key, value)?;
         (self.reader)(key, value)?;
         self.providers.set(key, value)
@@ -141,7 +144,14 @@ impl Security {
             providers.clone(),
             tenants.clone(),
             writes.clone(),
-            changed.clone(),
+        ));
+        let judge = Arc::new(Judge::new(
+            config.clone(),
+            memberships.clone(),
+            credentials.clone(),
+            passwords.clone(),
+            providers.clone(),
+            blocks.clone(),
         ));
         Arc::new(Self {
             admission: Admission::new(
@@ -150,7 +160,7 @@ impl Security {
                 credentials.clone(),
                 passwords.clone(),
                 providers.clone(),
-                blocks.clone(),
+                judge.clone(),
                 installation_key.clone(),
             ),
             credentials_file: CredentialsFile::new(
@@ -171,7 +181,7 @@ impl Security {
             explainer: AccessExplainer::new(
                 config.clone(),
                 memberships.clone(),
-                credentials.clone(),
+                judge.clone(),
                 providers.clone(),
             ),
             provider_editor: ProviderEditor::new(providers.clone(), writes.clone()),
@@ -180,6 +190,7 @@ impl Security {
             credentials,
             credential_editor,
             installation_key,
+            judge,
             memberships,
             passwords,
             providers,
@@ -215,7 +226,7 @@ impl Security {
             installation_key: Arc::clone(&self.installation_key),
             providers: Arc::clone(&self.providers),
             keyed_hashes: Arc::clone(self.passwords.keyed_hashes()),
-            fingerprint: Arc::clone(self.credentials_file.fingerprint()),
+            file_rows: Arc::clone(self.credentials_file.rows()),
             reader,
             others,
         };
@@ -319,7 +330,8 @@ impl Security {
         self.blocks.remove_tenant(tenant).await
     }
 
-    /// Returns a receiver that is notified when existing connections must be rechecked.
+    /// Returns a receiver that is notified when all connections must be judged again. Changes that
+    /// concern only some are in [`CredentialStore::changes`].
     pub fn permission_changes(&self) -> watch::Receiver<()> {
         self.permissions_changed.subscribe()
     }

@@ -19,7 +19,7 @@ use super::rules::permissions::AuthRules;
 pub struct ClientSelector {
     /// The client has logged in with a credential of one of these names.
     pub credentials: BTreeSet<String>,
-    /// Limits `credentials` to the clients to which these rules cannot be applied.
+    /// Limits `credentials` to the clients whose names would make these rules too large.
     pub rules: Option<AuthRules>,
     /// One of these providers has accepted the client.
     pub providers: Vec<String>,

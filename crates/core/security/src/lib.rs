@@ -20,11 +20,13 @@
 //!
 //! | folder | part | job |
 //! |---|---|---|
-//! | `admission/` | [`Admission`] | decides a CONNECT or an AUTH, and lists the refused clients |
+//! | `sender/` | [`Sender`] | judges a Will or a delayed message when it is due |
+//! | `admission/` | [`Admission`] | issues the grant of a CONNECT, and lists the refused clients |
+//! | `judge/` | [`Judge`] | decides a login, and again all that relies on one |
 //! | `provisioning/` | [`CredentialEditor`], [`CredentialsFile`] | validates and stores credentials |
 //! | `login_database/` | [`DatabaseTrials`] | looks clients up again, or for an administrator |
 //! | `blocks/` | [`Blocks`] | bans clients |
-//! | `tenants/` | [`Memberships`] | finds a client's tenant, and keeps it there if its credential is deleted |
+//! | `tenants/` | [`Memberships`] | finds a client's tenant |
 //! | `listeners/` | [`ListenerAccess`] | the settings of one listener |
 //! | `topic_service/` | [`TopicService`] | asks an HTTP service about topics |
 //! | `providers/` | [`ProviderSelection`], [`ProviderEditor`] | the ways to authenticate |
@@ -49,11 +51,11 @@ mod blocks;
 mod client_selector;
 mod config;
 mod credentials;
-mod delayed_sender;
 mod durable_put;
 mod errors;
 mod installation_key;
 pub mod json_row;
+mod judge;
 mod listeners;
 mod login_database;
 #[cfg(test)]
@@ -64,6 +66,7 @@ mod provisioning;
 pub mod raw_value_key;
 mod restriction;
 mod rules;
+mod sender;
 mod template;
 mod tenants;
 mod topic_service;
@@ -79,19 +82,22 @@ pub use blocks::list::{Block, BlockList, BlockType, MatchTarget};
 pub use client_selector::{ClientMatcher, ClientSelector};
 pub use config::{Config, FastLogin};
 pub use credentials::changed_clients::ChangedClients;
+pub use credentials::changes::{Changes, PendingChanges};
 pub use credentials::credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
     Tenancy, random,
 };
+pub use credentials::deletions::{Deletion, Deletions};
 pub use credentials::identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
 };
 pub use credentials::store::CredentialStore;
-pub use delayed_sender::{DelayedSender, SenderCheck};
 pub use durable_put::put_cache_rows;
 pub use errors::{ManageError, SecurityError};
 pub use installation_key::InstallationKey;
+pub use judge::Judge;
+pub use judge::evidence::Evidence;
 pub use listeners::{Anonymous, ListenerAccess};
 pub use login_database::trial::{
     DatabaseAnswer, DatabaseTrial, DatabaseTrials, TrialClient, Verdict,
@@ -114,7 +120,7 @@ pub use provisioning::import::{
     CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
 };
 pub use provisioning::open_access::OpenAccess;
-pub use provisioning::{CredentialDraft, CredentialEditor, check_password_length};
+pub use provisioning::{CredentialDraft, CredentialEditor, check_new_password};
 pub use restriction::{Restriction, is_misspelling};
 pub use rules::definition;
 pub use rules::filter_expression::expressions_for;
@@ -123,6 +129,8 @@ pub use rules::permissions::{
 };
 pub use rules::question::Question;
 pub use rules::requests::Requests;
+pub use sender::{Sender, SenderCheck};
+pub use sluice_tls::{Lineage, Standing};
 pub use tenants::Memberships;
 pub use topic_service::{Decisions, TopicService};
 pub use writes::Writes;

@@ -7,9 +7,9 @@ use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
 use sluice_routing::{LiveMessages, Router};
 use sluice_rules::RuleStore;
+use sluice_security::Judge;
 
 use crate::admin::answers::Answers;
-use crate::admin::commands::SessionCommands;
 use crate::admin::empty_queue::QueueEmptier;
 use crate::admin::inspector::ClientInspector;
 use crate::admin::nodes::Nodes;
@@ -35,6 +35,7 @@ use crate::engine::Engine;
 use crate::engine::cluster::Cluster;
 use crate::engine::single_node::SingleNode;
 use crate::integrations::IntegrationSessions;
+use crate::lifecycle::commands::SessionCommands;
 use crate::lifecycle::groups::GroupMembers;
 use crate::lifecycle::loading::Loader;
 use crate::lifecycle::transitions::Lifecycle;
@@ -55,6 +56,7 @@ use crate::trace::traces::Traces;
 /// The components that `Sessions` starts or hands out. No component has access to this struct.
 pub(crate) struct Components {
     pub(crate) config: Config,
+    pub(crate) judge: Arc<Judge>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) drain: Arc<Drain>,
@@ -157,6 +159,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let nodes = Nodes::new(deps, answers);
     Components {
         config: deps.config.clone(),
+        judge: Arc::clone(&deps.security.judge),
         loader: Loader::new(deps, &registry, &engine, &lifecycle, flow.waiting_wills()),
         readiness: Readiness::new(deps, &flow, &rejections),
         checks: ConnectionChecks::new(deps, &registry, &drain, &flow),

@@ -16,10 +16,10 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock;
 
-use crate::admin::commands::SessionCommands;
 use crate::claim::protocol::Claims;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
+use crate::lifecycle::commands::SessionCommands;
 use crate::retained::RetainedMessages;
 use crate::row::claim::Claim;
 use crate::row::format::{NEVER, SessionRow};

@@ -90,7 +90,7 @@
 //! | retained replay | `subscribe::retained_replay` | 1 per connection with new subscriptions | sends the matching retained messages |
 //! | replay | `subscribe::streams` | 1 per `$stream/` or `$s/` subscription of a connected client | sends past messages, and then follows the log |
 //! | keep-alive check | `connection::checks` | 1 | disconnects silent clients, and those whose appends are overdue or whose tokens have expired; disconnects all clients of a node that is isolated from Kafka |
-//! | permission changes | `connection::checks` | 1 | disconnects clients that are blocked, or whose authentication is no longer valid |
+//! | permission changes | `connection::checks` | 1 | disconnects the clients to which a new login would not give the same access |
 //! | questions, answer | `admin` | 1, and 1 per question | answer administrators' questions about this node's clients |
 //! | trace lease, trace end | `trace::traces`, `admin::trace_reader` | 1 each per packet trace | end the trace on this node if its reader is gone, and on all nodes when it stops |
 //! | log monitor | `publish::flow` | 1 | pauses publishers while the dispatcher lags too far behind the log |
@@ -138,7 +138,6 @@ mod subscribe;
 mod trace;
 
 pub use admin::answers::{ClientState, ConnectionState};
-pub use admin::commands::{SessionCommands, SessionError};
 pub use admin::empty_queue::Emptied;
 pub use admin::inspector::{ClientCount, ClientInspector, DeliverySnapshot};
 pub use admin::rewrite_holders::Bindings;
@@ -158,6 +157,7 @@ pub use drain::{Drain, DrainProgress};
 pub use integrations::{
     INTEGRATION_SUBSCRIPTION, IntegrationQueue, IntegrationSessions, integration_client,
 };
+pub use lifecycle::commands::{SessionCommands, SessionError};
 pub use orphan_topics::OrphanTopics;
 pub use publish::delayed_access::delayed_access_check;
 pub use publish::delayed_scheduler::DelayedScheduler;

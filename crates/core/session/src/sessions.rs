@@ -9,13 +9,13 @@ use sluice_events::system_topics::SystemTopics;
 use sluice_mqtt::TopicFilter;
 use sluice_routing::LiveSubscription;
 use sluice_rules::RuleStore;
+use sluice_security::Standing;
 use sluice_storage::{AppendSource, StorageError};
-use sluice_telemetry::task;
+use sluice_telemetry::{ListenerId, task};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::commands::SessionCommands;
 use crate::admin::inspector::ClientInspector;
 use crate::admin::rewrites::RewriteEditor;
 use crate::admin::shares::Shares;
@@ -28,6 +28,7 @@ use crate::connection::task::AcceptedClient;
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
 use crate::integrations::IntegrationSessions;
+use crate::lifecycle::commands::SessionCommands;
 use crate::orphan_topics::OrphanTopics;
 use crate::publish::server::ServerPublisher;
 use crate::retained::RetainedMessages;
@@ -60,9 +61,23 @@ impl Sessions {
     /// Starts the background tasks: timers, keep-alive checks, and others. A cluster node must
     /// have joined and caught up with the log, because this also adopts its sessions.
     pub fn start(&self) -> Vec<JoinHandle<()>> {
+        self.start_with_timers_after(std::future::ready(()))
+    }
+
+    /// Like [`Self::start`], but Wills wait for `access_is_loaded`, because their senders may have
+    /// lost their access while the node was down.
+    pub fn start_with_timers_after(
+        &self,
+        access_is_loaded: impl Future<Output = ()> + Send + 'static,
+    ) -> Vec<JoinHandle<()>> {
         let parts = &*self.components;
+        let (timers, grace) =
+            (Arc::clone(&parts.lifecycle).run_timers(), parts.loader.end_grace_period());
         let mut tasks = vec![
-            task::spawn_essential("session timers", Arc::clone(&parts.lifecycle).run_timers()),
+            task::spawn_essential("session timers", async {
+                access_is_loaded.await;
+                tokio::join!(biased; timers, grace);
+            }),
             task::spawn_essential("keep-alive check", Arc::clone(&parts.checks).run()),
             task::spawn_essential("log monitor", Arc::clone(&parts.log_monitor).run()),
             task::spawn_essential("shared groups", Arc::clone(&parts.members).run()),
@@ -74,7 +89,6 @@ impl Sessions {
                 "denied wills",
                 Arc::clone(&parts.checks).cancel_denied_wills(Arc::clone(&parts.lifecycle)),
             ),
-            task::spawn("waiting wills", parts.loader.end_grace_period()),
             task::spawn("tenant usage", Arc::clone(self.quotas()).run_meter()),
             task::spawn_essential("clock check", Arc::clone(&parts.clock_check).run()),
         ];
@@ -93,6 +107,12 @@ impl Sessions {
         let retries = Arc::clone(&parts.engine).retry_failed_writes();
         tasks.push(task::spawn_essential("unstored sessions", retries));
         tasks
+    }
+
+    /// Returns the function with which a listener tells which client certificates it trusts.
+    pub fn trust_observer(&self, listener: &ListenerId) -> impl Fn(Standing) + Send + Sync + use<> {
+        let (judge, listener) = (Arc::clone(&self.components.judge), listener.clone());
+        move |standing| judge.set_trust(listener.name(), standing)
     }
 
     /// Starts a task that stores and loads the event history and the audit log, and publishes new

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_security::{ManageError, check_password_length, put_cache_rows};
+use sluice_security::{ManageError, check_new_password, put_cache_rows};
 use sluice_storage::Row;
 use sluice_telemetry::clock;
 use sluice_tenants::Tenant;
@@ -123,7 +123,7 @@ impl Accounts {
                 (old.password.clone(), self.has_weak_password(old))
             }
             (AccountChange::Create(password) | AccountChange::CreateOrReplace(password), _) => {
-                check_password_length(password)?;
+                check_new_password(password)?;
                 (
                     self.security.passwords.pool().hash(address, password.as_bytes()).await?,
                     is_weak(username, password),

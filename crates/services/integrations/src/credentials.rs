@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
 use serde_json::Value;
 use sluice_outbound::{ConnectError, InvalidSetting, OutboundTlsConfig, Pem, split_url};
+use sluice_settings::refuse_reference;
 
 use crate::FieldError;
 use crate::config_reader::ConfigReader;
@@ -169,6 +170,16 @@ pub fn secrets(configuration: &Value) -> BTreeMap<String, Value> {
         }
     }
     found
+}
+
+/// Reports the secrets that still contain a reference to a variable. Headers are templates, which
+/// have their own check.
+pub fn unreplaced_secrets(configuration: &Value) -> impl Iterator<Item = FieldError> {
+    secrets(configuration).into_iter().filter_map(|(pointer, secret)| {
+        let is_template = pointer.contains("/headers/") || pointer.contains("/kafkaHeaders/");
+        let reason = refuse_reference(secret.as_str().filter(|_| !is_template)?).err()?;
+        Some(FieldError { field: pointer[1..].replace('/', "."), reason: reason.into() })
+    })
 }
 
 /// Replaces passwords and keys with `null`, because they must never be shown.

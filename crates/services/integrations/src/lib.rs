@@ -52,7 +52,9 @@ use http::HttpTarget;
 use mqtt::MqttTarget;
 use republish::RepublishTarget;
 
-pub use credentials::{hide_private_settings, hide_secrets, keep_secrets, secrets};
+pub use credentials::{
+    hide_private_settings, hide_secrets, keep_secrets, secrets, unreplaced_secrets,
+};
 pub use expression::FieldPath;
 pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_source};
 pub use http::without_response_body;

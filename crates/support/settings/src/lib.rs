@@ -21,6 +21,7 @@ pub use comments::SettingDescription;
 pub use environment::{Env, process_env};
 pub use load::{ConfigErrors, EffectiveSetting, Schema, Settings};
 pub use parse_error::{leading_name, without_values};
+pub use placeholders::{refuse_reference, replace_references};
 pub use reader::{Reader, host_and_port, items, number};
 pub use setting::{Origin, Setting, redact};
 pub use yaml_document::parse_yaml;

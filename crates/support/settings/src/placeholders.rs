@@ -3,7 +3,7 @@
 //! the first colon. The default may contain colons, balanced braces and further placeholders, and
 //! so may the variable's value. `$${` is an escape for a literal `${`.
 
-use super::environment::Env;
+use super::environment::{Env, process_env};
 
 /// Maximum nesting depth. Deeper nesting is taken to mean that a variable refers to itself.
 const MAX_DEPTH: usize = 16;
@@ -70,6 +70,33 @@ fn closing_brace(text: &str) -> Option<usize> {
 pub(crate) fn variables(text: &str) -> impl Iterator<Item = &str> {
     let placeholders = text.split("$${").flat_map(|unescaped| unescaped.split("${").skip(1));
     placeholders.filter_map(|rest| rest.split([':', '}']).next()).map(str::trim)
+}
+
+/// Whether the text contains `${NAME}` or `${NAME:default}`, where `NAME` could name a variable.
+fn has_reference(text: &str) -> bool {
+    text.split("${").skip(1).filter_map(|rest| rest.split_once('}')).any(|(inside, _)| {
+        let name = inside.split(':').next().unwrap_or_default().trim();
+        name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_')
+            && name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
+    })
+}
+
+/// Refuses a secret in which a script or a file has left a reference. Everyone can guess its text.
+pub fn refuse_reference(secret: &str) -> Result<(), &'static str> {
+    match has_reference(secret) {
+        true => Err("contains a reference such as ${NAME}, which nothing has replaced"),
+        false => Ok(()),
+    }
+}
+
+/// Replaces the references in a secret with this process's variables. A secret without any stays as
+/// it is, even if it happens to contain `${`.
+pub fn replace_references(secret: String) -> Result<String, String> {
+    if has_reference(&secret) {
+        resolve(&secret, &process_env()).map(|it| it.text)
+    } else {
+        Ok(secret)
+    }
 }
 
 /// Whether the whole text is `${NAME}`, and that variable is not set.

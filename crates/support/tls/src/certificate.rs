@@ -122,6 +122,11 @@ impl<'a> Certificate<'a> {
         self.issuer.encoded == other.subject.encoded
     }
 
+    /// Without their tags and lengths, as webpki returns them.
+    pub(crate) fn issuer_and_serial(&self) -> [&'a [u8]; 2] {
+        [self.issuer.content, self.serial.content]
+    }
+
     pub fn is_self_issued(&self) -> bool {
         self.names_as_issuer(self)
     }

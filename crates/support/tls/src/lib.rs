@@ -11,6 +11,7 @@
 //! * `certificate` reads the fields of a certificate
 //! * `rewrite` converts certificates and revocation lists into the form that webpki accepts
 //! * `source` reads PEM files and texts, and `key` pairs a private key with its certificate
+//! * `standing` tells whether a chain that was verified earlier still holds
 //! * `revocation` and `trust` verify a peer's certificate
 //! * `verifiers` connects them to rustls
 //! * `hello` reads the parts of a ClientHello that rustls does not expose
@@ -25,6 +26,7 @@ mod key;
 mod revocation;
 mod rewrite;
 mod source;
+mod standing;
 mod trust;
 mod verifiers;
 
@@ -38,5 +40,6 @@ pub use hello::ClientHello;
 pub use key::{certified_key, client_identity};
 pub use revocation::RevocationLists;
 pub use source::{Pem, certificate_files};
+pub use standing::{Lineage, Standing};
 pub use trust::{Peer, Trust, verify_name};
 pub use verifiers::{any_name, any_server, client_verifier, server_verifier};

@@ -2,17 +2,20 @@
 
 use std::path::Path;
 
-use webpki::{CertRevocationList, OwnedCertRevocationList};
+use webpki::{BorrowedCertRevocationList, CertRevocationList, OwnedCertRevocationList};
 
 use crate::der::Signed;
 use crate::rewrite::Rewritten;
 use crate::source::Pem;
+use crate::standing::digest;
 
 /// The revocation lists of any number of CAs.
 #[derive(Debug, Default)]
 pub struct RevocationLists {
     lists: Vec<CertRevocationList<'static>>,
     copies: Vec<Rewritten>,
+    /// A digest of the issuer and the serial number of each revoked certificate.
+    digests: Vec<u64>,
 }
 
 impl RevocationLists {
@@ -39,8 +42,13 @@ impl RevocationLists {
 
     fn add(&mut self, der: &[u8]) -> Result<(), String> {
         let copy = Rewritten::revocation_list(der);
-        let list = OwnedCertRevocationList::from_der(copy.as_ref().map_or(der, Rewritten::der));
-        let list = list.map_err(|error| format!("invalid revocation list: {error}"))?.into();
+        let der = copy.as_ref().map_or(der, Rewritten::der);
+        let invalid = |error| format!("invalid revocation list: {error}");
+        let list =
+            CertRevocationList::from(OwnedCertRevocationList::from_der(der).map_err(invalid)?);
+        for entry in &BorrowedCertRevocationList::from_der(der).map_err(invalid)? {
+            self.digests.push(digest([list.issuer(), entry.map_err(invalid)?.serial_number]));
+        }
         // webpki uses only the first list that applies, so it would accept a certificate that only a
         // later list revokes.
         if self.lists.iter().any(|earlier| have_same_scope(earlier, &list)) {
@@ -55,6 +63,10 @@ impl RevocationLists {
 
     pub(crate) fn lists(&self) -> Vec<&CertRevocationList<'static>> {
         self.lists.iter().collect()
+    }
+
+    pub(crate) fn digests(&self) -> &[u64] {
+        &self.digests
     }
 
     pub(crate) fn copies(&self) -> &[Rewritten] {

@@ -15,6 +15,7 @@ use crate::certificate::{Certificate, UnacceptedAlgorithm};
 use crate::revocation::RevocationLists;
 use crate::rewrite::{OverOriginals, Rewritten};
 use crate::source::Pem;
+use crate::standing::{Lineage, Standing, digest};
 
 /// The role of the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +36,16 @@ pub struct Trust {
     revoked: RevocationLists,
 }
 
+/// What links a certificate to a trusted CA.
+struct Path {
+    intermediates: Vec<Vec<u8>>,
+    root: u64,
+}
+
+fn digest_of_ca(ca: &TrustAnchor<'_>) -> u64 {
+    digest([&ca.subject[..], &ca.subject_public_key_info[..]])
+}
+
 impl Trust {
     /// Performs blocking I/O.
     pub fn read(source: &Pem) -> Result<Self, String> {
@@ -52,6 +63,36 @@ impl Trust {
 
     pub fn except(self, revoked: RevocationLists) -> Self {
         Self { revoked, ..self }
+    }
+
+    pub fn standing(&self) -> Standing {
+        let named = self.named.iter().map(|der| digest([&der[..]]));
+        Standing {
+            roots: self.authorities.iter().map(digest_of_ca).chain(named).collect(),
+            revoked: self.revoked.digests().iter().copied().collect(),
+        }
+    }
+
+    /// `chain` is a client's verified certificate, followed by the result of [`Self::verify`].
+    pub fn lineage(&self, chain: &[Vec<u8>], now: UnixTime) -> Result<Lineage, Error> {
+        let parsed = chain.iter().map(|der| parse(der)).collect::<Result<Vec<_>, _>>()?;
+        let (Some(own), Some(top)) = (parsed.first(), parsed.last()) else {
+            return Ok(Lineage::default());
+        };
+        let [issuer, _] = top.issuer_and_serial();
+        let mut issuers = self.authorities.iter().filter(|ca| *ca.subject == *issuer);
+        let root = if self.named.iter().any(|der| **der == *chain[0]) {
+            digest([&chain[0][..]])
+        } else if let (Some(only), None) = (issuers.next(), issuers.next()) {
+            digest_of_ca(only)
+        } else {
+            // A renewed CA can have the name of the old one. Only the signature tells them apart.
+            let others =
+                Vec::from_iter(chain[1..].iter().map(|der| CertificateDer::from(&der[..])));
+            let own = Rewritten::end_entity(own);
+            self.find_path(&own, &others, KeyUsage::client_auth(), now).map_err(convert)?.root
+        };
+        Ok(Lineage::new(root, &parsed))
     }
 
     /// The issuers of all acceptable certificates. Empty if some of them have no trusted issuer.
@@ -93,7 +134,7 @@ impl Trust {
             Err(error @ Error::InvalidCertificate(CertificateError::BadSignature)) => {
                 Err(self.unaccepted_issuer(certificate, others).map_or(error, other))
             }
-            result => result,
+            result => result.map(|path| path.intermediates),
         }
     }
 
@@ -107,7 +148,7 @@ impl Trust {
         others: &[CertificateDer<'_>],
         usage: KeyUsage,
         now: UnixTime,
-    ) -> Result<Vec<Vec<u8>>, webpki::Error> {
+    ) -> Result<Path, webpki::Error> {
         let copies: Vec<_> = [own].into_iter().chain(self.revoked.copies()).collect();
         let wrap = |&algorithm| OverOriginals { algorithm, copies: &copies };
         let wrapped: Vec<_> = ALGORITHMS.all.iter().map(wrap).collect();
@@ -125,7 +166,8 @@ impl Trust {
         let roots = &self.authorities;
         let path =
             own.verify_for_usage(&algorithms, roots, &others, now, usage, revocation.ok(), None)?;
-        Ok(path.intermediate_certificates().map(|issuer| issuer.der().to_vec()).collect())
+        let intermediates = path.intermediate_certificates().map(|issuer| issuer.der().to_vec());
+        Ok(Path { intermediates: intermediates.collect(), root: digest_of_ca(path.anchor()) })
     }
 
     /// Checks the revocation of a certificate that is trusted without its issuer.

@@ -439,6 +439,28 @@ pub(crate) enum CredentialsCommand {
     Import(ImportCredentialsArgs),
     /// Delete a credential. Its clients are disconnected.
     Delete { name: String },
+    /// List or clear the records that keep the clients of deleted credentials out.
+    #[command(subcommand)]
+    Deleted(DeletedCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DeletedCommand {
+    /// List the records.
+    List(ListArgs),
+    /// Clear records. Their clients then get the access of any client without a credential.
+    #[command(group = clap::ArgGroup::new("records").required(true))]
+    Clear {
+        /// The name that the credential had.
+        #[arg(group = "records")]
+        name: Option<String>,
+        /// The ID of a record.
+        #[arg(long, group = "records", allow_hyphen_values = true)]
+        id: Option<String>,
+        /// All records, or with --tenant, all of that tenant.
+        #[arg(long, group = "records")]
+        all: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -446,10 +468,12 @@ pub(crate) struct ImportCredentialsArgs {
     /// CSV file whose first line names the columns: name, username, client_id, password,
     /// password_hash, client_type, realm, tenant, pub_auth_rule_patterns, sub_auth_rule_patterns.
     pub(crate) file: PathBuf,
-    /// Require a password, and deny publishing or subscribing if there are no rules for it. By
-    /// default, all topics are then allowed.
+    /// Deny all topics to a credential without rules. By default, it allows all.
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Accept a file without passwords. Its new clients can connect with any password, or none.
+    #[arg(long, conflicts_with = "strict")]
+    pub(crate) no_password: bool,
     /// Check the file for errors, but import nothing.
     #[arg(long)]
     pub(crate) check: bool,
@@ -477,16 +501,14 @@ pub(crate) struct CreateCredentialArgs {
     /// Let the client connect with any password, or none.
     #[arg(long, conflicts_with = "password")]
     pub(crate) no_password: bool,
-    /// Deny all topics that --publish and --subscribe do not allow, even if one of them is omitted.
-    /// If the broker has a topic service, that decides about them.
+    /// Deny all topics even without --publish or --subscribe, unless a topic service allows them.
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Let the client publish to the topics that match this MQTT filter. Can be repeated. By
-    /// default, it may publish to all topics.
+    /// Let the client publish to the topics that match this MQTT filter. Can be repeated. With this
+    /// option or --subscribe, everything that they do not allow is denied.
     #[arg(long = "publish", value_name = "FILTER")]
     pub(crate) publish: Vec<String>,
-    /// Let the client subscribe to the topics that match this MQTT filter. Can be repeated. By
-    /// default, it may subscribe to all topics.
+    /// Let the client subscribe to the topics that match this MQTT filter. Can be repeated.
     #[arg(long = "subscribe", value_name = "FILTER")]
     pub(crate) subscribe: Vec<String>,
 }

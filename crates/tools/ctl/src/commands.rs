@@ -11,24 +11,23 @@ use serde_json::{Value, json};
 use super::access::access;
 use super::api_keys::api_keys;
 use super::arguments::{
-    CreateCredentialArgs, CredentialsCommand, CtlCommand, DropsArgs, NodesCommand, ProblemsCommand,
-    PublishArgs, RetainedCommand, SettingsArgs, SubscribeArgs, TopicsCommand,
+    CtlCommand, DropsArgs, NodesCommand, ProblemsCommand, PublishArgs, RetainedCommand,
+    SettingsArgs, SubscribeArgs, TopicsCommand,
 };
 use super::client::{Client, escape};
 use super::clients::clients;
+use super::credentials::credentials;
 use super::delayed::delayed;
 use super::error::CtlError;
 use super::explain::explain;
 use super::history::history;
-use super::import::import_credentials;
 use super::integrations::integrations;
 use super::login::{log_in, log_out};
 use super::messages::messages;
 use super::output::{Output, TableColumn, client_name, field, text};
-use super::paging::{LimitArgs, SCAN_PAGE_SIZE, list_all};
-use super::password::read_password;
+use super::paging::{LimitArgs, list_all};
 use super::problems::{problems, show_overview_problems};
-use super::providers::{note_disabled_passwords, providers};
+use super::providers::providers;
 use super::reload::reload;
 use super::rules::rules;
 use super::schemas::{decoded_line, schemas};
@@ -329,128 +328,6 @@ fn drops(client: &mut Client, args: &DropsArgs, output: &Output) -> Result<()> {
         ("TOPIC", &field("topic")),
     ];
     output.table(&page, &columns)
-}
-
-fn credentials(
-    client: &mut Client,
-    tenant: Option<&str>,
-    command: CredentialsCommand,
-    output: &Output,
-) -> Result<()> {
-    const PATH: &str = "/api/mqtt/client/credentials";
-    let mut query = Vec::from_iter(tenant.map(|name| ("tenant", name)));
-    match command {
-        CredentialsCommand::List(list) => {
-            let time = |credential: &Value| output.time(&credential["createdTime"]);
-            let name = |credential: &Value| match credential["tenant"].as_str() {
-                Some(tenant) if credential["needsNamedTenant"] == true => {
-                    format!("{} (only with the prefix {tenant}:)", text(&credential["name"]))
-                }
-                Some(tenant) => format!("{} (tenant {tenant})", text(&credential["name"])),
-                None => text(&credential["name"]),
-            };
-            let columns: [TableColumn<'_>; 5] = [
-                ("NAME", &name),
-                ("TYPE", &field("credentialsType")),
-                ("KEY", &field("credentialsId")),
-                ("CREATED", &time),
-                ("OPEN ACCESS", &open_access),
-            ];
-            if list.all {
-                query.push(("pageSize", SCAN_PAGE_SIZE));
-                return list_all(client, PATH, &query, &columns, output);
-            }
-            let limit = list.limit.to_string();
-            query.push(("pageSize", &limit));
-            let page = client.get(PATH, &query)?;
-            output.table(&page, &columns)
-        }
-        CredentialsCommand::Create(args) => {
-            let omits_rules =
-                !args.strict && (args.publish.is_empty() || args.subscribe.is_empty());
-            let mut body = credential_body(args)?;
-            if let Some(tenant) = tenant {
-                body["tenant"] = tenant.into();
-            }
-            let created = client.post(PATH, &body)?;
-            note_disabled_passwords(client, tenant.is_some(), output)?;
-            note_access(&created, &body, omits_rules, output)?;
-            output.value(&created, |output| output.line("created"))
-        }
-        CredentialsCommand::Import(args) => import_credentials(client, tenant, &args, output),
-        CredentialsCommand::Delete { name } => {
-            query.push(("name", &name));
-            let credential = client.get(PATH, &query)?;
-            client.delete(&format!("{PATH}/{}", text(&credential["id"])), &[])?;
-            output.notice("deleted")
-        }
-    }
-}
-
-/// Says how the clients of a new credential must log in, and what they can then do.
-fn note_access(created: &Value, body: &Value, omits_rules: bool, output: &Output) -> Result<()> {
-    let mut clients = "clients of this credential".to_owned();
-    if created["needsNamedTenant"] == true {
-        let user = body["credentialsValue"]["userName"].as_str().unwrap_or_default();
-        let login = format!("{}:{user}", text(&created["tenant"]));
-        output.note(&format!("its clients must name the tenant: log in as {login}"))?;
-        clients = format!("clients with the user name {login:?}");
-    }
-    let open = open_access(created);
-    if !open.is_empty() {
-        let hint = if omits_rules { "; --strict allows only the listed topics" } else { "" };
-        output.note(&format!("{clients} can {open}{hint}"))?;
-    }
-    Ok(())
-}
-
-/// Lists what the clients of a credential can do without restriction.
-fn open_access(credential: &Value) -> String {
-    let kinds = credential["openAccess"].as_array().into_iter().flatten();
-    kinds.map(text).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns a rule that allows an operation on all topics that match a filter.
-fn allow(operation: &str, filter: &str) -> Value {
-    json!({ "action": "allow", "operation": operation, "filter": filter })
-}
-
-fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
-    let password = match args.password {
-        Some(password) => password,
-        None if args.no_password => String::new(),
-        None => read_password(&format!("Password for {}", args.name))?,
-    };
-    if password.is_empty() && !args.no_password {
-        let error = "the password is empty; to accept any password, use --no-password";
-        return Err(CtlError::Other(error.into()));
-    }
-    // A credential with rules denies everything that they do not allow. If only one of `--publish`
-    // and `--subscribe` is given, the other operation therefore needs a rule for `#`.
-    let or_all_topics = |filters: Vec<String>| {
-        if filters.is_empty() && !args.strict { vec!["#".to_owned()] } else { filters }
-    };
-    let is_restricted = args.strict || !args.publish.is_empty() || !args.subscribe.is_empty();
-    let rules: Option<Vec<Value>> = is_restricted.then(|| {
-        let publish =
-            or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
-        let subscribe =
-            or_all_topics(args.subscribe).into_iter().map(|filter| allow("subscribe", &filter));
-        publish.chain(subscribe).collect()
-    });
-    let rules = rules.map(|rules| json!({ "rules": rules }));
-    Ok(json!({
-        "name": args.name,
-        "realm": args.realm.unwrap_or_default(),
-        "credentialsType": "MQTT_BASIC",
-        "hasPassword": !args.no_password,
-        "credentialsValue": {
-            "userName": args.username,
-            "clientId": args.client_id,
-            "password": password,
-            "authRules": rules,
-        },
-    }))
 }
 
 fn settings(client: &mut Client, args: &SettingsArgs, output: &Output) -> Result<()> {

@@ -59,7 +59,7 @@ pub(crate) fn import_credentials(
     let (_, header) = header.ok_or_else(|| file_error("the broker has found no header"))?;
     let parts = split_into_parts(lines, args.from_line);
     let mut send = |part: &FilePart<'_>, pass: ImportPass| {
-        let body = json!({
+        let mut body = json!({
             "file": part.lines.join("\n"),
             "headerLine": header,
             "firstLine": part.first_line,
@@ -67,6 +67,9 @@ pub(crate) fn import_credentials(
             "tenant": tenant,
             "checkOnly": pass == ImportPass::Check,
         });
+        if args.no_password {
+            body["hasPassword"] = false.into();
+        }
         client.post(PATH, &body)
     };
     let mut check = FileCheck::default();

@@ -12,6 +12,7 @@ mod client_subscriptions;
 mod clients;
 mod commands;
 mod context;
+mod credentials;
 mod delayed;
 mod error;
 mod explain;

@@ -28,9 +28,7 @@ pub fn events(node: &Broker, operator: &Operator, query: &str, count: usize) -> 
 pub fn create_users(node: &Broker) {
     let operator = Operator::login(node);
     operator.credential("dev", &json!({ "userName": "dev" }));
-    let value = json!({ "userName": "app" });
-    let app = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-    operator.post("/api/mqtt/client/credentials", &app).ok();
+    operator.application_user();
     let rule = |action, filter| json!({ "action": action, "operation": "all", "filter": filter });
     let rules = json!({ "rules": [rule("deny", "m/secret"), rule("allow", "m/#")] });
     operator.credential("meter", &json!({ "userName": "meter", "authRules": rules }));
@@ -189,10 +187,10 @@ pub fn counting_affected_clients(nodes: &[Broker], operator: &Operator) {
         .eventually("four are connected", |_| count(json!({ "providers": ["MQTT_BASIC"] })) == 4);
     assert_eq!(count(json!({ "credentials": ["fleet"] })), 3);
     assert_eq!(count(json!({ "providers": ["JWT"], "anonymous": true })), 0);
-    for (filter, disconnected) in [("${clientId}", 0), ("${cn}", 3)] {
+    for filter in ["${clientId}", "${cn}"] {
         let rules =
             json!({ "rules": [{ "action": "deny", "operation": "all", "filter": filter }] });
-        assert_eq!(count(json!({ "credentials": ["fleet"], "authRules": rules })), disconnected);
+        assert_eq!(count(json!({ "credentials": ["fleet"], "authRules": rules })), 0);
     }
     let invalid = json!({ "block": { "type": "IP_ADDRESS", "value": "none" } });
     operator.post("/api/affected-clients", &invalid).refused(400);

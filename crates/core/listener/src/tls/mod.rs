@@ -73,11 +73,11 @@ pub(crate) async fn accept(
     });
     let (stream, resumed, verified) = poll_with_permit(handshake, permits).await?;
     match verified {
-        Ok(chain) => {
+        Ok((chain, lineage)) => {
             let server_name = stream.get_ref().1.server_name().map(Box::from);
             Ok(CompletedHandshake {
                 stream: Tls(stream),
-                peer: TlsPeer { chain, server_name },
+                peer: TlsPeer { chain, lineage, server_name },
                 resumed,
             })
         }

@@ -1,16 +1,16 @@
 //! Reloads certificates, keys and revocation lists while the broker runs. New handshakes use the
-//! new files, and open connections continue. If any file of a listener is invalid, that listener
+//! new files, and open connections continue while their certificates are trusted. If any file of a listener is invalid, that listener
 //! keeps its previous configuration. So it does if clients would refuse a new certificate, for
 //! example an expired one, while they still accept the previous one.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use sluice_telemetry::problems::{self, Finding, ProblemKind};
-use sluice_tls::certificate_files;
+use sluice_tls::{Standing, certificate_files};
 
 use super::certificate_info::CertificateInfo;
 use super::files::TlsConfigError;
@@ -36,6 +36,7 @@ pub(crate) struct ReloadableTls {
     current: RwLock<LoadedTls>,
     /// Locked during a reload, so that an older reload cannot overwrite a newer one.
     last_attempt: Mutex<LoadAttempt>,
+    observer: OnceLock<TrustObserver>,
 }
 
 #[derive(Debug)]
@@ -43,6 +44,23 @@ struct LoadAttempt {
     /// The version of each configured file, or `None` if the file is missing.
     versions: Vec<Option<FileVersion>>,
     has_failed: bool,
+}
+
+/// Learns which client certificates a listener trusts.
+struct TrustObserver(Box<dyn Fn(Standing) + Send + Sync>);
+
+impl TrustObserver {
+    fn notify(&self, tls: &LoadedTls) {
+        if let Some(trust) = &tls.trust {
+            self.0(trust.standing());
+        }
+    }
+}
+
+impl std::fmt::Debug for TrustObserver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TrustObserver")
+    }
 }
 
 impl ReloadableTls {
@@ -53,7 +71,14 @@ impl ReloadableTls {
         let last_attempt =
             Mutex::new(LoadAttempt { versions: file_versions(config), has_failed: false });
         let current = RwLock::new(load(config)?);
-        Ok(Self { section: section.to_owned(), config: config.clone(), current, last_attempt })
+        let (section, observer) = (section.to_owned(), OnceLock::new());
+        Ok(Self { section, config: config.clone(), current, last_attempt, observer })
+    }
+
+    /// Calls `observe` now and at each reload, if clients are asked for certificates.
+    pub(crate) fn observe_trust(&self, observe: impl Fn(Standing) + Send + Sync + 'static) {
+        let _no_reload = self.last_attempt.lock();
+        self.observer.get_or_init(|| TrustObserver(Box::new(observe))).notify(&self.current());
     }
 
     pub(crate) fn current(&self) -> LoadedTls {
@@ -83,6 +108,8 @@ impl ReloadableTls {
         let section = &self.section;
         match result {
             Ok(loaded) => {
+                // This comes first, or a client of a new CA could be refused after its handshake.
+                self.observer.get().inspect(|observer| observer.notify(&loaded));
                 *self.current.write() = loaded;
                 tracing::info!(section, "reloaded certificates");
                 problems::clear(ProblemKind::ReloadFailed, section);

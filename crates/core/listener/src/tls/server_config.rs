@@ -6,7 +6,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::{ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, version};
-use sluice_tls::{Certificate, Peer, Pem, RevocationLists, Trust, client_verifier};
+use sluice_tls::{Certificate, Lineage, Peer, Pem, RevocationLists, Trust, client_verifier};
 
 use super::files::{TlsConfigError, setting};
 use super::identity::{self, CertificateResolver};
@@ -32,13 +32,16 @@ impl LoadedTls {
         &self,
         sent: &[CertificateDer<'_>],
         resumed: bool,
-    ) -> Result<Vec<Vec<u8>>, rustls::Error> {
-        let (Some(trust), [own, others @ ..]) = (&self.trust, sent) else { return Ok(Vec::new()) };
+    ) -> Result<(Vec<Vec<u8>>, Lineage), rustls::Error> {
+        let (Some(trust), [own, others @ ..]) = (&self.trust, sent) else {
+            return Ok(Default::default());
+        };
         let mut chain = vec![own.to_vec()];
         if resumed || !others.is_empty() {
             chain.extend(trust.verify(Peer::Client, own, others, UnixTime::now())?);
         }
-        Ok(chain)
+        let lineage = trust.lineage(&chain, UnixTime::now())?;
+        Ok((chain, lineage))
     }
 
     /// For each of the listener's certificates, the reason why clients would refuse it now, if any.

@@ -207,7 +207,7 @@ async fn the_certificate_matches_the_requested_name() {
         if trusted {
             assert_eq!(
                 peer.unwrap(),
-                TlsPeer { chain: Vec::new(), server_name: Some(name.into()) }
+                TlsPeer { server_name: Some(name.into()), ..TlsPeer::default() }
             );
         }
     }

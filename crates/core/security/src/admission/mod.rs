@@ -1,6 +1,4 @@
-//! Authenticates a connecting client: checks whether it is blocked, then tries the authentication
-//! providers in order. The settings for anonymous access apply if no provider is enabled, or if the
-//! client sends no credentials and no provider accepts or rejects it.
+//! Logs a connecting client in: has the judge decide, issues the grant, and records a refusal.
 
 mod enhanced;
 pub(crate) mod scram;
@@ -12,52 +10,34 @@ use sluice_mqtt::ReasonCode;
 use sluice_mqtt::mount::Mount;
 use sluice_telemetry::{Throttle, clock, metrics};
 
-use super::blocks::Blocks;
 use super::config::Config;
-use super::credentials::credential::Credential;
 use super::credentials::database_login::Login;
-use super::credentials::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
+use super::credentials::identity::{AuthError, Cause, ConnectAttempt, Grant, Identity};
 use super::credentials::store::CredentialStore;
 use super::installation_key::InstallationKey;
-use super::listeners::{Anonymous, ListenerAccess};
+use super::judge::evidence::Evidence;
+use super::judge::{Judge, Verdict};
 use super::login_database::recheck::RecheckQueue;
 use super::passwords::Passwords;
 use super::passwords::hashing::{Busy, Lane};
-use super::providers::selection::{EnabledProviders, ProviderSelection};
-use super::providers::{ANONYMOUS, AuthOutcome, BASIC, X509, basic, database};
+use super::providers::selection::ProviderSelection;
+use super::providers::witness::Witness;
+use super::providers::{ANONYMOUS, X509};
 use super::tenants::Memberships;
-use super::tenants::fallback::Admitted;
 use unauthorized::UnauthorizedClients;
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
 static OVERLOAD_LOG: Throttle = Throttle::per_minute();
 static REMOTE_CLIENT_LOG: Throttle = Throttle::per_minute();
 
-/// Why no provider has accepted a client.
-#[derive(Default)]
-struct Objections {
-    details: Vec<String>,
-    is_rejected: bool,
-    is_unavailable: bool,
-    is_unknown_user: bool,
-    database_outage: Option<String>,
-}
-
-impl Objections {
-    /// Whether no provider knows the client, or might know it.
-    fn is_stranger(&self) -> bool {
-        !self.is_rejected && !self.is_unavailable && self.database_outage.is_none()
-    }
-}
-
-/// Decides which clients may connect, and issues their grants.
+/// Issues the grants of connecting clients.
 pub struct Admission {
     config: Arc<Config>,
     memberships: Arc<Memberships>,
     credentials: Arc<CredentialStore>,
     passwords: Arc<Passwords>,
     providers: Arc<ProviderSelection>,
-    blocks: Arc<Blocks>,
+    judge: Arc<Judge>,
     installation_key: Arc<InstallationKey>,
     database_clients: Arc<RecheckQueue>,
     unauthorized: UnauthorizedClients,
@@ -70,7 +50,7 @@ impl Admission {
         credentials: Arc<CredentialStore>,
         passwords: Arc<Passwords>,
         providers: Arc<ProviderSelection>,
-        blocks: Arc<Blocks>,
+        judge: Arc<Judge>,
         installation_key: Arc<InstallationKey>,
     ) -> Self {
         Self {
@@ -79,7 +59,7 @@ impl Admission {
             credentials,
             passwords,
             providers,
-            blocks,
+            judge,
             installation_key,
             database_clients: Arc::default(),
             unauthorized: UnauthorizedClients::default(),
@@ -94,205 +74,42 @@ impl Admission {
         &self.unauthorized
     }
 
-    /// Decides whether a client may connect. Returns `Ok(None)` if it is accepted as an anonymous
-    /// client without topic rules.
+    /// Decides whether a client may connect. An anonymous client without topic rules gets no grant.
     pub async fn admit(
         &self,
         attempt: &ConnectAttempt<'_>,
-    ) -> Result<Option<Arc<Grant>>, AuthError> {
-        let named = &self.memberships.with_named_tenant(attempt);
-        let deciding = self
-            .memberships
-            .deciding_credential(named)
-            .map_err(|error| self.reject(named, error))?;
-        let tenant = named.tenant.or_else(|| deciding.as_ref()?.tenant());
-        let attempt = &ConnectAttempt { tenant, ..*named };
-        let admitted = async {
-            self.check_before_login(attempt)?;
-            let result = self.authenticate(attempt).await;
-            self.check_after_login(attempt, result.as_ref().ok().and_then(Option::as_deref))?;
-            result.and_then(|grant| self.check_fallback(named, grant.as_deref()).map(|()| grant))
+    ) -> Result<(Option<Arc<Grant>>, Evidence), AuthError> {
+        let witness = Witness::client();
+        let granted = match self.judge.decide(attempt, None, &witness).await {
+            Ok(verdict) if self.needs_no_grant(&verdict, attempt) => Ok(None),
+            Ok(verdict) => self.grant(verdict, attempt).map(Some),
+            Err(error) => Err(self.conceal_unknown_user(attempt, error).await),
         };
-        admitted.await.map_err(|error| self.reject(attempt, error))
-    }
-
-    fn check_fallback(
-        &self,
-        named: &ConnectAttempt<'_>,
-        grant: Option<&Grant>,
-    ) -> Result<(), AuthError> {
-        let credential = grant.and_then(|grant| grant.credential.lock().clone());
-        let admitted = Admitted {
-            tenant: grant.and_then(Grant::tenant_name),
-            credential: credential.as_deref(),
-            is_anonymous: grant.is_none_or(|grant| grant.provider() == ANONYMOUS),
-        };
-        if !admitted.is_anonymous && credential.is_none() {
-            return Ok(());
+        match granted {
+            Ok(grant) => Ok((grant, Evidence::new(attempt, witness.into_checks()))),
+            Err(error) => Err(self.reject(&self.memberships.with_named_tenant(attempt), error)),
         }
-        self.memberships.check_fallback(
-            self.config.listener(&named.peer.listener),
-            named,
-            &admitted,
-        )
     }
 
-    fn check_before_login(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
-        // Equal names in a tenant are not blocked, and the login may yet lead into one.
-        let is_certain = attempt.tenant.is_some() || !self.memberships.has_tenants();
-        let block = self.blocks.block_of(
-            self.memberships.global_id(attempt).as_str(),
-            attempt.username,
-            attempt.peer.address,
-        );
-        if block.is_some_and(|block| is_certain || block.is_of_address()) {
-            metrics::BLOCKED_REFUSED.inc();
-            return Err(AuthError::blocked());
-        }
-        self.memberships.check_named_tenant(attempt)
-    }
-
-    fn check_after_login(
+    /// The response time must not show whether a user name exists. So the password of an unknown user
+    /// is hashed all the same, but only once no other provider has accepted the client.
+    async fn conceal_unknown_user(
         &self,
         attempt: &ConnectAttempt<'_>,
-        grant: Option<&Grant>,
-    ) -> Result<(), AuthError> {
-        let is_blocked = || {
-            let tenant = grant.map_or(attempt.tenant, Grant::tenant_name);
-            let client_id = self.memberships.global_id(&ConnectAttempt { tenant, ..*attempt });
-            self.blocks.is_blocked(client_id.as_str(), attempt.username, attempt.peer.address)
+        error: AuthError,
+    ) -> AuthError {
+        let is_unknown = error.cause == Cause::Providers { spared_a_hash: true };
+        let Some(password) = attempt.password.filter(|_| is_unknown && attempt.username.is_some())
+        else {
+            return error;
         };
-        if (self.memberships.has_tenants() && is_blocked())
-            || self.blocks.is_blocked_database_user(grant)
+        let lane =
+            self.passwords.lane(error.tenant.as_ref().map(|it| it.as_str()), Lane::Passwords);
+        match self.passwords.pool().verify_unknown_user(lane, attempt.peer.address, password).await
         {
-            return Err(self
-                .memberships
-                .attribute(AuthError::blocked(), grant.and_then(Grant::tenant_name)));
+            Ok(_) => error,
+            Err(Busy) => AuthError { tenant: error.tenant, ..AuthError::busy() },
         }
-        Ok(())
-    }
-
-    async fn authenticate(
-        &self,
-        attempt: &ConnectAttempt<'_>,
-    ) -> Result<Option<Arc<Grant>>, AuthError> {
-        let providers = self.providers.enabled();
-        let listener = self.config.listener(&attempt.peer.listener);
-        if !listener.uses_any(&providers) {
-            return self.admit_without_providers(listener, attempt).await;
-        }
-        let mut objections = Objections::default();
-        if let Some(grant) = self.ask_providers(&providers, attempt, &mut objections).await? {
-            return Ok(Some(grant));
-        }
-        // Check anonymous access last, because a client without a user name or password may match a
-        // credential that consists of the client ID alone.
-        if objections.is_stranger() && self.counts_as_anonymous(listener, attempt) {
-            return self.anonymous_grant(listener, attempt);
-        }
-        Err(self.refusal(attempt, objections).await)
-    }
-
-    async fn admit_without_providers(
-        &self,
-        listener: &ListenerAccess,
-        attempt: &ConnectAttempt<'_>,
-    ) -> Result<Option<Arc<Grant>>, AuthError> {
-        if attempt.tenant.is_some() && listener.checks_tenant_passwords(&self.providers) {
-            let context = listener.login_context(attempt, &self.credentials, &self.passwords);
-            match basic::check(attempt, &context).await.map_err(|Busy| AuthError::busy())? {
-                AuthOutcome::Success(identity, credential) => {
-                    return self.grant(BASIC, *identity, attempt, credential).map(Some);
-                }
-                AuthOutcome::Failure(reason) | AuthOutcome::Unavailable(reason) => {
-                    return Err(AuthError::new(ReasonCode::BadUserNameOrPassword, reason));
-                }
-                AuthOutcome::Skipped(_) => {}
-            }
-        }
-        self.check_anonymous(attempt.peer)?;
-        self.anonymous_grant(listener, attempt)
-    }
-
-    async fn ask_providers(
-        &self,
-        providers: &EnabledProviders,
-        attempt: &ConnectAttempt<'_>,
-        objections: &mut Objections,
-    ) -> Result<Option<Arc<Grant>>, AuthError> {
-        let listener = self.config.listener(&attempt.peer.listener);
-        let context = listener.login_context(attempt, &self.credentials, &self.passwords);
-        for provider in providers.ordered.iter().filter(|provider| listener.uses(provider.name)) {
-            let name = provider.name;
-            let checks_hashes = name == BASIC || name == database::NAME;
-            let outcome = provider.authenticate(attempt, &context).await;
-            match outcome.map_err(|Busy| AuthError::busy())? {
-                AuthOutcome::Success(identity, credential) => {
-                    return self.grant(name, *identity, attempt, credential).map(Some);
-                }
-                AuthOutcome::Failure(reason) => {
-                    objections.details.push(format!("{name}: {reason}"));
-                    // A definite rejection overrides an earlier provider that was unavailable.
-                    objections.is_unavailable = false;
-                    objections.is_rejected = true;
-                    objections.is_unknown_user &= !checks_hashes;
-                    break;
-                }
-                // A later provider could call the right password wrong. Or it could accept the
-                // client with other rules, which would discard its queued messages.
-                AuthOutcome::Unavailable(reason) if name == database::NAME => {
-                    objections.database_outage = Some(format!("{name}: {reason}"));
-                    break;
-                }
-                AuthOutcome::Unavailable(reason) => {
-                    objections.is_unavailable = true;
-                    objections.details.push(format!("{name}: {reason}"));
-                }
-                AuthOutcome::Skipped(reason) => {
-                    objections.is_unknown_user |= checks_hashes;
-                    objections.details.push(format!("{name}: {reason}"));
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    async fn refusal(&self, attempt: &ConnectAttempt<'_>, objections: Objections) -> AuthError {
-        let Objections { mut details, is_unavailable, is_unknown_user, database_outage, .. } =
-            objections;
-        if let Some(detail) = database_outage {
-            metrics::LOGIN_DATABASE_REFUSALS.inc();
-            return AuthError::database_outage(detail);
-        }
-        // The response time must not show whether a user name exists. For an unknown user, hash
-        // the password all the same. Do this after trying the providers, so that it does
-        // not delay clients that another provider accepts.
-        if is_unknown_user
-            && attempt.username.is_some()
-            && let Some(password) = attempt.password
-        {
-            let lane = self.passwords.lane(attempt.tenant, Lane::Passwords);
-            if self
-                .passwords
-                .pool()
-                .verify_unknown_user(lane, attempt.peer.address, password)
-                .await
-                .is_err()
-            {
-                return AuthError::busy();
-            }
-        }
-        let has_username_or_password = attempt.username.is_some() || attempt.password.is_some();
-        let reason = match (is_unavailable, has_username_or_password) {
-            // The client may be accepted later, so it must not be told that its password is wrong.
-            (true, _) => ReasonCode::ServerUnavailable,
-            (false, true) => ReasonCode::BadUserNameOrPassword,
-            (false, false) => ReasonCode::NotAuthorized,
-        };
-        if details.is_empty() {
-            details.push("only SCRAM is enabled, and the client did not request it".into());
-        }
-        AuthError::new(reason, details.join("; "))
     }
 
     /// Returns the ID that replaces the one in CONNECT, if the listener uses user names as IDs.
@@ -314,92 +131,34 @@ impl Admission {
         Err(self.reject(attempt, error))
     }
 
-    /// Whether a client that no provider has accepted or rejected may connect anonymously.
-    fn counts_as_anonymous(&self, listener: &ListenerAccess, attempt: &ConnectAttempt<'_>) -> bool {
-        let ConnectAttempt { username, password, peer, .. } = *attempt;
-        self.config.anonymous_access(peer.listener.name()) == Anonymous::Allowed
-            && (peer.certificate.is_none() || !listener.uses(X509))
-            && (listener.accepts_unverified(username) || (username.is_none() && password.is_none()))
+    fn needs_no_grant(&self, verdict: &Verdict, attempt: &ConnectAttempt<'_>) -> bool {
+        verdict.provider == ANONYMOUS
+            && verdict.credential.is_none()
+            && verdict.membership.mount.is_root()
+            && !self.config.has_topic_service(attempt.peer.listener.name())
     }
 
-    /// Applies the listener's rules for anonymous clients. If their credential has been deleted, the
-    /// client is refused instead of getting all topics.
-    fn anonymous_grant(
+    /// Later changes to the verdict's credential, or to the client's rows in the login database,
+    /// update or revoke the grant.
+    pub(crate) fn grant(
         &self,
-        listener: &ListenerAccess,
+        verdict: Verdict,
         attempt: &ConnectAttempt<'_>,
-    ) -> Result<Option<Arc<Grant>>, AuthError> {
-        let Some(name) = listener.credential_for_anonymous(attempt.username) else {
-            let needs_grant = attempt.tenant.is_some()
-                || listener.mount_point.is_some()
-                || self.config.has_topic_service(attempt.peer.listener.name());
-            let grant = || self.grant(ANONYMOUS, Identity::from_attempt(attempt), attempt, None);
-            return needs_grant.then(grant).transpose();
-        };
-        let credential = self.credentials.find_by_name(None, name).ok_or_else(|| {
-            let detail = format!("the credential {name:?} for anonymous clients does not exist");
-            AuthError::new(ReasonCode::NotAuthorized, detail)
-        })?;
-        let identity =
-            Identity { rules: credential.rules(attempt.cn()), ..Identity::from_attempt(attempt) };
-        self.grant(ANONYMOUS, identity, attempt, Some(credential)).map(Some)
-    }
-
-    /// Decides whether a client may connect while no authentication provider is enabled. By
-    /// default, only clients on this machine may connect.
-    fn check_anonymous(&self, peer: &PeerIdentity) -> Result<(), AuthError> {
-        let is_loopback = peer.address.is_none_or(|address| address.to_canonical().is_loopback());
-        let reject = |reason: &str| Err(AuthError::new(ReasonCode::NotAuthorized, reason));
-        match self.config.anonymous_access(peer.listener.name()) {
-            Anonymous::Allowed => Ok(()),
-            Anonymous::Loopback if is_loopback && !peer.may_be_remote => Ok(()),
-            Anonymous::Refused => {
-                reject("no authentication provider is enabled, and anonymous access is disabled")
-            }
-            Anonymous::Loopback => {
-                // Either the client is remote, or its loopback address may belong to a browser or a
-                // proxy that acts for a remote client.
-                if REMOTE_CLIENT_LOG.ready().is_some() {
-                    tracing::warn!(
-                        web_page_or_proxy = is_loopback,
-                        "rejecting remote client: enable an authentication provider \
-                         (SECURITY_MQTT_BASIC_ENABLED=true) or allow anonymous access for everyone \
-                         (SECURITY_ALLOW_ANONYMOUS=true)"
-                    );
-                }
-                reject("no authentication provider is enabled, so only local clients may connect")
-            }
-        }
-    }
-
-    /// Creates the grant of an authenticated client. Later changes to `credential`, or to the
-    /// client's rows in the login database, update or revoke the grant.
-    fn grant(
-        &self,
-        provider: &'static str,
-        mut identity: Identity,
-        attempt: &ConnectAttempt<'_>,
-        credential: Option<Arc<Credential>>,
     ) -> Result<Arc<Grant>, AuthError> {
-        let database_login = identity.database_login.take();
+        let Verdict { provider, mut identity, credential, membership } = verdict;
         if let Some(credential) = &credential {
-            identity.tenant = credential.tenant().map(str::to_owned);
+            identity = Identity { rules: credential.rules(identity.cn.as_deref()), ..identity };
         }
-        let (tenant, checks_rewritten) =
-            (identity.tenant.clone(), self.config.check_rewritten_topics);
-        let has_service = self.config.has_topic_service(attempt.peer.listener.name());
-        let grant = self
-            .memberships
-            .membership(attempt, &identity)
-            .and_then(|it| {
-                let (id, address) = (attempt.client_id, attempt.peer.address);
-                let login = has_service.then(|| Login {
-                    tenant: it.mount.tenant_name().map(Box::from),
-                    ..Login::unverified(id, identity.username.as_deref(), attempt.cn(), address)
-                });
-                Grant::new(provider, identity, id, it, checks_rewritten, login)
-            })
-            .map_err(|error| self.memberships.attribute(error, tenant.as_deref()))?;
+        let database_login = identity.database_login.take();
+        let (id, address) = (attempt.client_id, attempt.peer.address);
+        let tenant = membership.tenant.as_ref().map(|it| it.name().clone());
+        let login = self.config.has_topic_service(attempt.peer.listener.name()).then(|| Login {
+            tenant: membership.mount.tenant_name().map(Box::from),
+            ..Login::unverified(id, identity.username.as_deref(), attempt.cn(), address)
+        });
+        let checks_rewritten = self.config.check_rewritten_topics;
+        let grant = Grant::new(provider, identity, id, membership, checks_rewritten, login)
+            .map_err(|error| AuthError { tenant, ..error })?;
         if let Some(login) = database_login {
             self.database_clients.push(&grant, login);
         }
@@ -435,11 +194,17 @@ impl Admission {
             .unwrap_or_default()
             .client_id(attempt.client_id);
         let client = client.as_str();
-        if error.reason == ReasonCode::Banned {
-            tracing::debug!(client, "rejecting blocked client");
-            return error;
+        match error.cause {
+            Cause::Blocked(_) => {
+                metrics::BLOCKED_REFUSED.inc();
+                tracing::debug!(client, "rejecting blocked client");
+                return error;
+            }
+            Cause::DatabaseOutage => metrics::LOGIN_DATABASE_REFUSALS.inc(),
+            Cause::Remote => warn_about_remote_client(attempt),
+            Cause::Suspended | Cause::Providers { .. } | Cause::Other => {}
         }
-        if self.config.record_unauthorized && !error.is_database_outage {
+        if self.config.record_unauthorized && !error.is_database_outage() {
             let attempt = ConnectAttempt { client_id: client, ..*attempt };
             self.unauthorized.record(&attempt, &error.detail, clock::wall_ms());
         }
@@ -453,5 +218,17 @@ impl Admission {
             tracing::debug!(client, detail, "client rejected");
         }
         error
+    }
+}
+
+fn warn_about_remote_client(attempt: &ConnectAttempt<'_>) {
+    if REMOTE_CLIENT_LOG.ready().is_some() {
+        tracing::warn!(
+            web_page_or_proxy =
+                attempt.peer.address.is_none_or(|it| it.to_canonical().is_loopback()),
+            "rejecting remote client: enable an authentication provider \
+             (SECURITY_MQTT_BASIC_ENABLED=true) or allow anonymous access for everyone \
+             (SECURITY_ALLOW_ANONYMOUS=true)"
+        );
     }
 }

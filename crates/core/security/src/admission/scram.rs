@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 
 use crate::credentials::credential::{Credential, CredentialValue, Scram, ScramHash, random};
+use crate::credentials::identity::ScramLogin;
 
 /// The minimum iteration count in RFC 7677.
 const ITERATIONS: u32 = 4096;
@@ -46,8 +47,7 @@ impl Scram {
 /// The state of an exchange after the first round trip.
 #[derive(Debug)]
 pub struct ScramExchange {
-    hash: ScramHash,
-    pub(crate) username: String,
+    pub(crate) login: ScramLogin,
     /// `None`: the user is unknown. The exchange still continues to the end, so that the client
     /// cannot find out which user names exist.
     credential: Option<Arc<Credential>>,
@@ -113,8 +113,7 @@ impl ScramExchange {
             }
         };
         Self {
-            hash,
-            username: first.username.clone(),
+            login: ScramLogin { hash, username: first.username.clone() },
             credential,
             header: first.header.to_owned(),
             client_first_bare: first.bare.to_owned(),
@@ -151,16 +150,16 @@ impl ScramExchange {
         let scram = scram_of(credential).ok_or("SCRAM: the credential has the wrong type")?;
         let auth_message =
             format!("{},{},{without_proof}", self.client_first_bare, self.server_first);
-        let signature = self.hash.hmac(&scram.stored_key, auth_message.as_bytes());
+        let signature = self.login.hash.hmac(&scram.stored_key, auth_message.as_bytes());
         if proof.len() != signature.len() {
             return Err("SCRAM: the proof has the wrong length".into());
         }
         let client_key: Vec<u8> = proof.iter().zip(&signature).map(|(a, b)| a ^ b).collect();
-        let is_correct = self.hash.digest(&client_key).ct_eq(&scram.stored_key);
+        let is_correct = self.login.hash.digest(&client_key).ct_eq(&scram.stored_key);
         if !bool::from(is_correct) {
             return Err("SCRAM: wrong password".into());
         }
-        let server_signature = self.hash.hmac(&scram.server_key, auth_message.as_bytes());
+        let server_signature = self.login.hash.hmac(&scram.server_key, auth_message.as_bytes());
         Ok((
             Arc::clone(credential),
             format!("v={}", STANDARD.encode(server_signature)).into_bytes(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use sluice_mqtt::mount::{Mount, tenant_of_client};
-use sluice_telemetry::{clock, metrics};
+use sluice_telemetry::clock;
 use sluice_tenants::Tenants;
 use tokio::sync::watch;
 
@@ -38,7 +38,6 @@ impl Blocks {
     }
 
     /// The block that applies to a global client ID with its own user name.
-    /// Unlike [`Self::is_blocked`], this counts no refusal.
     pub fn block_of(
         &self,
         client_id: &str,
@@ -50,20 +49,6 @@ impl Blocks {
         self.list.find(client_id, global.as_deref().or(username), address, clock::wall_ms())
     }
 
-    /// Whether this client is blocked. If so, increments the `BLOCKED_REFUSED` metric.
-    pub fn is_blocked(
-        &self,
-        client_id: &str,
-        username: Option<&str>,
-        address: Option<IpAddr>,
-    ) -> bool {
-        let found = self.block_of(client_id, username, address);
-        if found.is_some() {
-            metrics::BLOCKED_REFUSED.inc();
-        }
-        found.is_some()
-    }
-
     /// The block of a user of the login database, whatever its case and its trailing spaces.
     pub fn block_of_database_user(
         &self,
@@ -71,13 +56,6 @@ impl Blocks {
         username: Option<&str>,
     ) -> Option<Arc<Block>> {
         self.list.find_spelling(global_user(mount, username).as_deref(), clock::wall_ms())
-    }
-
-    /// Like [`Self::is_blocked`], for [`Self::block_of_database_user`].
-    pub fn is_blocked_database_user(&self, grant: Option<&Grant>) -> bool {
-        let mount = grant.and_then(Grant::mount).unwrap_or(Mount::root());
-        let block = self.block_of_database_user(mount, grant.and_then(database_user));
-        block.inspect(|_| metrics::BLOCKED_REFUSED.inc()).is_some()
     }
 
     pub async fn block(&self, block: Block) -> Result<(), ManageError> {

@@ -246,6 +246,21 @@ impl Credential {
         self.tenancy.as_ref().map(|it| it.tenant.as_str())
     }
 
+    pub(crate) fn client_id(&self) -> Option<&String> {
+        match &self.value {
+            CredentialValue::Basic(basic) => basic.client_id.as_ref(),
+            CredentialValue::Scram(_) | CredentialValue::Certificate(_) => None,
+        }
+    }
+
+    /// The regular expression for common names, if it has one.
+    pub(crate) fn cn_expression(&self) -> Option<&str> {
+        match &self.value {
+            CredentialValue::Certificate(it) => it.is_expression.then_some(&it.cn),
+            CredentialValue::Basic(_) | CredentialValue::Scram(_) => None,
+        }
+    }
+
     pub(crate) fn is_self_service(&self) -> bool {
         self.tenancy.as_ref().is_some_and(|it| it.is_self_service)
     }

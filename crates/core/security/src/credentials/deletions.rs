@@ -1,8 +1,7 @@
-//! Remembers deleted credentials, so that their clients do not get more access in another way: as
-//! anonymous clients, or with a less specific credential.
+//! The records of deleted credentials. `judge/deleted.rs` says which clients they concern.
 //!
-//! Each deletion is a row of the settings table, which earlier releases ignore. It contains no
-//! secret, and only digests of the client's names.
+//! Each is a row of the settings table. It contains no secret, and is found by a digest of the
+//! client's names.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -24,32 +23,64 @@ const ROW_PREFIX: &str = "deleted-credential/";
 /// Beyond this, a tenth is forgotten: first the credentials that tenants created, then the oldest.
 const DELETIONS: usize = 100_000;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Deletion {
+/// The record of a deleted credential.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Deletion {
     /// The digest of the realm and the key. It has no key for a regular expression.
     client: String,
     /// The regular expression for common names.
     pattern: Option<String>,
-    pub(crate) tenant: Option<String>,
+    tenant: Option<String>,
     pub(crate) needs_named_tenant: bool,
     is_self_service: bool,
     /// A digest. `None`: the credential had no rules.
     rules: Option<String>,
-    pub(crate) deleted_ms: u64,
+    pub deleted_ms: u64,
+    /// The credential's name. A deleted tenant leaves none behind, and records of release 0.3.0 end
+    /// before this field.
+    #[serde(default)]
+    pub name: Option<String>,
+    #[serde(default)]
+    pub(crate) created_ms: u64,
+    #[serde(default)]
+    had_password: bool,
     #[serde(skip)]
     compiled: OnceLock<Option<Regex>>,
 }
 
 impl Deletion {
-    /// Whether its clients get no more in this tenant, with the rules of this credential or with none.
-    pub(crate) fn covers(&self, tenant: Option<&str>, used: Option<&Credential>) -> bool {
-        let stays_inside = self.tenant.is_none() || self.tenant.as_deref() == tenant;
-        stays_inside && (self.rules.is_none() || self.rules == used.and_then(rules_digest))
+    /// A later deletion for the same client in the same tenant has the same ID.
+    pub fn id(&self) -> String {
+        format!("{}/{}", self.client, digest_of(&(&self.tenant, &self.pattern)))
+    }
+
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    pub fn pattern(&self) -> Option<&str> {
+        self.pattern.as_deref()
+    }
+
+    /// Whether a client that fits the deleted credential may enter `tenant`, with the credential
+    /// `own` or else anonymously, and get the rules of `ruling`.
+    pub(crate) fn permits(
+        &self,
+        tenant: Option<&str>,
+        own: Option<&Credential>,
+        ruling: Option<&Credential>,
+    ) -> bool {
+        let is_replaced = own.is_some_and(|own| own.created_ms >= self.deleted_ms);
+        let stays_inside = self.tenant.is_none() || self.tenant() == tenant;
+        let gains_no_topics = self.rules.is_none() || self.rules == ruling.and_then(rules_digest);
+        // A wrong password has always led on to the next credential.
+        let needed_no_deletion = self.had_password && own.is_some();
+        is_replaced || (stays_inside && (gains_no_topics || needed_no_deletion))
     }
 
     /// The row that records the deletion of a credential. A SCRAM client has no other way in, and a
     /// tenant must not add to the expressions that all clients are matched against.
-    pub(crate) fn row(credential: &Credential) -> Option<Row> {
+    pub(crate) fn row(credential: &Credential, keeps_name: bool) -> Option<Row> {
         let (key, pattern) = match credential.key() {
             CredentialKey::Scram(..) => return None,
             CredentialKey::CnExpression(_) if credential.is_self_service() => return None,
@@ -64,16 +95,26 @@ impl Deletion {
             is_self_service: credential.is_self_service(),
             rules: rules_digest(credential),
             deleted_ms: clock::wall_ms(),
+            name: keeps_name.then(|| credential.name.clone()),
+            created_ms: credential.created_ms,
+            had_password: credential.password_hash().is_some(),
             compiled: OnceLock::new(),
         };
         Some(Row { value: Some(encode(&deletion)), ..deletion.tombstone() })
     }
 
-    /// A later deletion for the same client in the same tenant has the same key.
-    fn tombstone(&self) -> Row {
-        let owner = digest_of(&(&self.tenant, &self.pattern));
-        let key = format!("{ROW_PREFIX}{}/{owner}", self.client).into();
-        Row { table: Table::Settings, key, value: None }
+    /// The row that removes the name from the record, if it has one.
+    pub(crate) fn nameless_row(&self) -> Option<Row> {
+        let value = Some(encode(&Self { name: None, ..self.name.as_ref().map(|_| self.clone())? }));
+        Some(Row { value, ..self.tombstone() })
+    }
+
+    pub(crate) fn tombstone(&self) -> Row {
+        Row {
+            table: Table::Settings,
+            key: format!("{ROW_PREFIX}{}", self.id()).into(),
+            value: None,
+        }
     }
 
     fn matches(&self, cn: &str) -> bool {
@@ -82,9 +123,9 @@ impl Deletion {
     }
 }
 
-/// The deletions by their rows' keys, without the prefix.
+/// The deletions by their IDs.
 #[derive(Debug, Default)]
-pub(crate) struct Deletions(RwLock<BTreeMap<String, Arc<Deletion>>>);
+pub struct Deletions(RwLock<BTreeMap<String, Arc<Deletion>>>);
 
 impl Deletions {
     /// Applies a row of the settings table. Ignores rows that belong to other components.
@@ -98,6 +139,14 @@ impl Deletions {
         Ok(())
     }
 
+    pub fn get(&self, id: &str) -> Option<Arc<Deletion>> {
+        self.0.read().get(id).cloned()
+    }
+
+    pub fn all(&self) -> Vec<Arc<Deletion>> {
+        self.0.read().values().cloned().collect()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.read().is_empty()
     }
@@ -107,11 +156,11 @@ impl Deletions {
         self.of_client(&client_digest(realm, Some(key)))
     }
 
-    /// Those of all tenants whose regular expression matches, and has at least `length` characters.
-    pub(crate) fn matching(&self, realm: &str, cn: &str, length: usize) -> Vec<Arc<Deletion>> {
+    /// Those of all tenants with this common name, or with a regular expression that matches it.
+    pub(crate) fn of_cn(&self, realm: &str, cn: &str) -> Vec<Arc<Deletion>> {
         let mut found = self.of_client(&client_digest(realm, None));
-        let is_long = |pattern: &String| pattern.chars().count() >= length;
-        found.retain(|it| it.pattern.as_ref().is_some_and(is_long) && it.matches(cn));
+        found.retain(|it| it.matches(cn));
+        found.extend(self.of_key(realm, &CredentialKey::Cn(cn.into())));
         found
     }
 
@@ -123,7 +172,7 @@ impl Deletions {
 
     /// The rows that bring the number of deletions below the limit.
     pub(crate) fn tombstones_for_excess(&self) -> Vec<Row> {
-        let mut all = Vec::from_iter(self.0.read().values().cloned());
+        let mut all = self.all();
         if all.len() <= DELETIONS {
             return Vec::new();
         }
@@ -170,7 +219,7 @@ mod tests {
                 AuthRules::default(),
             )),
         };
-        let row = Deletion::row(&credential).unwrap();
+        let row = Deletion::row(&credential, true).unwrap();
         deletions.set(&row.key, row.value.as_deref()).unwrap();
     }
 

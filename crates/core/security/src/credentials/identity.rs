@@ -2,17 +2,18 @@
 //! its authentication.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use sluice_mqtt::mount::{Mount, TenantName};
 use sluice_mqtt::{QoS, ReasonCode, is_client_event};
 use sluice_telemetry::ListenerId;
 use sluice_tenants::Tenant;
-use sluice_tls::Certificate;
+use sluice_tls::{Certificate, Lineage};
 
-use super::credential::{ClientType, Credential};
+use super::credential::{ClientType, Credential, ScramHash};
 use super::database_login::Login;
 use super::service_client::ServiceClient;
 use crate::rules::permissions::{Action, AuthRules, Permissions, PlaceholderValues};
@@ -31,10 +32,17 @@ pub struct PeerIdentity {
     pub may_be_remote: bool,
     /// Whether the connection is encrypted.
     pub secure: bool,
-    /// `None`: there is no verified client certificate, or its chain contains no common name.
+    /// `None`: there is no verified client certificate.
     pub certificate: Option<Arc<ClientCertificate>>,
     /// The host name that the client has requested with TLS (SNI), in lower case.
     pub server_name: Option<Box<str>>,
+}
+
+impl PeerIdentity {
+    /// The certificate, unless its chain contains no common name, and so identifies nobody.
+    pub(crate) fn named_certificate(&self) -> Option<&ClientCertificate> {
+        self.certificate.as_deref().filter(|it| !it.common_names.is_empty())
+    }
 }
 
 /// The session owner (see [`Identity::owner`]) if only the client ID was verified.
@@ -56,16 +64,17 @@ pub struct ClientCertificate {
     /// The common names of the client's certificate, then of the other certificates in the chain.
     pub common_names: Vec<String>,
     /// The first common name of the client's own certificate, if it has one.
-    own_name: Option<String>,
+    pub(crate) own_name: Option<String>,
     /// The fields O and OU of the client's own certificate.
     pub(crate) organizations: Vec<String>,
     pub(crate) units: Vec<String>,
+    pub(crate) lineage: Lineage,
 }
 
 impl ClientCertificate {
     /// Reads the common names of a verified certificate chain in DER, which begins with the
-    /// client's certificate. `None`: there is no chain, or it contains no common name.
-    pub fn of_chain(chain: &[Vec<u8>]) -> Option<Self> {
+    /// client's certificate. `None`: there is no chain.
+    pub fn of_chain(chain: &[Vec<u8>], lineage: &Lineage) -> Option<Self> {
         let mut common_names: Vec<String> = Vec::new();
         let mut own_name = None;
         let (mut organizations, mut units) = (Vec::new(), Vec::new());
@@ -78,7 +87,14 @@ impl ClientCertificate {
                 units.extend(certificate.organizational_units().into_iter().map(str::to_owned));
             }
         }
-        (!common_names.is_empty()).then_some(Self { common_names, own_name, organizations, units })
+        let lineage = lineage.clone();
+        (!chain.is_empty()).then_some(Self {
+            common_names,
+            own_name,
+            organizations,
+            units,
+            lineage,
+        })
     }
 
     pub(crate) fn named(common_name: &str) -> Self {
@@ -110,28 +126,61 @@ impl ConnectAttempt<'_> {
     }
 }
 
+/// What a client asks for in a SCRAM exchange. It is stored as part of a `Sender`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct ScramLogin {
+    pub(crate) hash: ScramHash,
+    pub(crate) username: String,
+}
+
 /// Why a client was rejected. Only administrators see the detail, never the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthError {
     pub reason: ReasonCode,
     pub detail: String,
-    /// The login database has failed, which says nothing about the client.
-    pub is_database_outage: bool,
+    pub(crate) cause: Cause,
     /// The tenant whose administrators may see the refusal.
     pub tenant: Option<TenantName>,
 }
 
+/// The refusals that need a treatment of their own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// Has the value of the block.
+    Blocked(String),
+    DatabaseOutage,
+    /// No provider is enabled, and the client may be on another machine.
+    Remote,
+    /// Nothing speaks against the client, except that its tenant is suspended.
+    Suspended,
+    /// No provider has accepted the client. `spared_a_hash`: one of them would have hashed the
+    /// password if it had known the client.
+    Providers {
+        spared_a_hash: bool,
+    },
+    Other,
+}
+
 impl AuthError {
     pub(crate) fn new(reason: ReasonCode, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into(), is_database_outage: false, tenant: None }
+        Self { reason, detail: detail.into(), cause: Cause::Other, tenant: None }
     }
 
-    pub(crate) fn database_outage(detail: String) -> Self {
-        Self { is_database_outage: true, ..Self::new(ReasonCode::ServerUnavailable, detail) }
+    pub(crate) fn denied(detail: impl Into<String>) -> Self {
+        Self::new(ReasonCode::NotAuthorized, detail)
     }
 
-    pub(crate) fn blocked() -> Self {
-        Self::new(ReasonCode::Banned, "the client is blocked")
+    pub(crate) fn because(self, cause: Cause) -> Self {
+        Self { cause, ..self }
+    }
+
+    /// The login database has failed, which says nothing about the client.
+    pub fn is_database_outage(&self) -> bool {
+        self.cause == Cause::DatabaseOutage
+    }
+
+    pub(crate) fn blocked(value: &str) -> Self {
+        Self::new(ReasonCode::Banned, "the client is blocked").because(Cause::Blocked(value.into()))
     }
 
     pub(crate) fn busy() -> Self {
@@ -143,6 +192,7 @@ impl AuthError {
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) client_type: ClientType,
+    /// Those of a stored credential apply instead, if the client has one.
     pub(crate) rules: AuthRules,
     pub(crate) username: Option<String>,
     /// Otherwise, the client could have chosen any name.
@@ -154,6 +204,7 @@ pub(crate) struct Identity {
     pub(crate) owner: Option<String>,
     /// When the authentication expires, which ends the connection.
     pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) signing_key: Option<KeyStatus>,
     /// What is needed to look the client up in the login database again.
     pub(crate) database_login: Option<Box<Login>>,
     /// The tenant that the login proves.
@@ -172,6 +223,7 @@ impl Identity {
             cn: attempt.cn().map(str::to_owned),
             owner: None,
             expires_at_ms: None,
+            signing_key: None,
             database_login: None,
             tenant: None,
         }
@@ -207,6 +259,7 @@ pub struct Grant {
     owner: Option<Arc<str>>,
     /// When the authentication expires, or 0 if it never does.
     expires_at_ms: u64,
+    signing_key: Option<KeyStatus>,
     /// The operations that have rules, as the bits [`PUBLISH`] and [`SUBSCRIBE`]. Checking an
     /// operation without rules does not lock `permissions`.
     restricted: AtomicU8,
@@ -215,8 +268,6 @@ pub struct Grant {
     credential_deleted: AtomicBool,
     retired: AtomicBool,
     checks_rewritten_topics: bool,
-    /// The topic of the Will after and before any rewrite, if the rules apply only to the latter.
-    rewritten_will: OnceLock<Box<(String, String)>>,
     service_client: Option<Box<ServiceClient>>,
 }
 
@@ -224,6 +275,19 @@ const PUBLISH: u8 = 1;
 const SUBSCRIBE: u8 = 2;
 
 static REVOCATIONS: AtomicU64 = AtomicU64::new(0);
+
+/// Tells the grants of tokens when the issuer removes their key from its key set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct KeyStatus {
+    is_withdrawn: Arc<AtomicBool>,
+}
+
+impl KeyStatus {
+    pub(crate) fn withdraw(&self) {
+        self.is_withdrawn.store(true, Ordering::Release);
+        REVOCATIONS.fetch_add(1, Ordering::Release);
+    }
+}
 
 impl Grant {
     pub(crate) fn new(
@@ -246,13 +310,13 @@ impl Grant {
             owner: identity.owner.as_deref().map(global),
             membership,
             expires_at_ms: identity.expires_at_ms.unwrap_or(0),
+            signing_key: identity.signing_key,
             restricted: AtomicU8::new(0),
             permissions: RwLock::default(),
             revoked: AtomicBool::new(false),
             credential_deleted: AtomicBool::new(false),
             retired: AtomicBool::new(false),
             checks_rewritten_topics,
-            rewritten_will: OnceLock::new(),
             service_client: None,
         };
         let rejected = |error| AuthError::new(ReasonCode::NotAuthorized, error);
@@ -277,9 +341,17 @@ impl Grant {
     }
 
     pub(crate) fn compile(&self, rules: &AuthRules) -> Result<Permissions, String> {
-        let client_id = self.membership.mount.own_client_id(&self.client_id).unwrap_or_default();
+        let client_id = self.own_client_id();
         let values = PlaceholderValues { client_id, username: self.username(), cn: self.cn() };
         Permissions::compile(rules, &values)
+    }
+
+    pub(crate) fn own_client_id(&self) -> &str {
+        self.membership.mount.own_client_id(&self.client_id).unwrap_or_default()
+    }
+
+    pub(crate) fn membership(&self) -> &Membership {
+        &self.membership
     }
 
     pub fn tenant(&self) -> Option<&Arc<Tenant>> {
@@ -304,7 +376,7 @@ impl Grant {
         self.restricted.load(Ordering::Acquire) & operation != 0
     }
 
-    fn permissions(&self) -> Arc<Permissions> {
+    pub(crate) fn permissions(&self) -> Arc<Permissions> {
         Arc::clone(&self.permissions.read())
     }
 
@@ -373,26 +445,13 @@ impl Grant {
         self.may_publish_with(topic, Requests::PUBLISH.with_payload(0))
     }
 
-    /// Deleting a credential cancels the Wills of its clients. A new password or an expired token
-    /// does not, because such a client is still trusted, and others must know that it is offline.
-    pub fn may_publish_will(&self, topic: &str) -> bool {
-        let rewrite = self.rewritten_will.get().filter(|topics| topics.0 == topic);
-        let is_allowed = match rewrite {
-            Some(topics) => self.may_publish(&topics.1),
-            // The original topic of an earlier connection's Will is unknown, and was allowed then.
-            None => !self.checks_rewritten(topic) || self.may_publish(topic),
-        };
-        is_allowed && !self.credential_deleted.load(Ordering::Acquire)
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.credential_deleted.load(Ordering::Acquire)
     }
 
     /// Whether the rules also apply to this result of a rewrite.
     pub fn checks_rewritten(&self, topic: &str) -> bool {
         self.checks_rewritten_topics || is_client_event(topic)
-    }
-
-    /// Makes [`Self::may_publish_will`] check `original`, which is not stored with the Will.
-    pub fn set_original_will_topic(&self, rewritten: &str, original: &str) {
-        self.rewritten_will.get_or_init(|| Box::new((rewritten.into(), original.into())));
     }
 
     /// The connect and disconnect events under `$SYS` need a rule that allows them explicitly, even
@@ -441,14 +500,23 @@ impl Grant {
     /// revoked, for example after its credential was deleted or got a new password.
     pub fn has_ended(&self, now_ms: u64) -> bool {
         let has_expired = self.expires_at_ms != 0 && self.expires_at_ms <= now_ms;
-        self.revoked.load(Ordering::Acquire) || has_expired || self.is_suspended()
+        self.revoked.load(Ordering::Acquire)
+            || has_expired
+            || self.is_suspended()
+            || self.has_lost_key()
+    }
+
+    fn has_lost_key(&self) -> bool {
+        self.signing_key.as_ref().is_some_and(|key| key.is_withdrawn.load(Ordering::Acquire))
     }
 
     /// Says why [`Self::has_ended`] is true.
     pub fn end_cause(&self) -> &'static str {
         if self.is_suspended() {
             "its tenant is suspended"
-        } else if self.credential_deleted.load(Ordering::Acquire) {
+        } else if self.has_lost_key() {
+            "the issuer has withdrawn the key of its token"
+        } else if self.is_deleted() {
             "its credential was deleted"
         } else if self.revoked.load(Ordering::Acquire) {
             "its password or another part of its credential was changed"
@@ -523,8 +591,10 @@ mod tests {
             b"no certificate".to_vec(),
         ];
         let certificate =
-            ClientCertificate::of_chain(&chain).expect("the chain contains common names");
+            ClientCertificate::of_chain(&chain, &Lineage::default()).expect("there is a chain");
         assert_eq!(certificate.common_names, ["Gerät 1", "plant 7"]);
-        assert_eq!(ClientCertificate::of_chain(&chain[1..3]), None);
+        let certificate = ClientCertificate::of_chain(&chain[1..3], &Lineage::default());
+        let peer = PeerIdentity { certificate: certificate.map(Arc::new), ..Default::default() };
+        assert_eq!(peer.named_certificate(), None);
     }
 }

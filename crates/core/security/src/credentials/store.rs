@@ -13,6 +13,7 @@ use sluice_telemetry::metrics;
 use tokio::sync::Notify;
 
 use super::changed_clients::ChangedClients;
+use super::changes::{Changes, PendingChanges};
 use super::credential::{Credential, CredentialKey, TENANT_ROW_PREFIX, anchored_regex};
 use super::deletions::Deletions;
 use super::identity::Grant;
@@ -26,6 +27,9 @@ pub struct CredentialStore {
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
     /// The IDs of changed credentials whose connections have not been updated yet.
     changed: Mutex<HashSet<Arc<str>, ahash::RandomState>>,
+    /// Their names. Other clients with these names must be judged again too.
+    changed_names: Mutex<Changes>,
+    applied_changes: PendingChanges,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.
     applying: Mutex<()>,
@@ -50,6 +54,8 @@ struct Inner {
 struct Directory {
     by_key: Index<CredentialKey>,
     by_name: Index<String>,
+    /// Only the credentials that name a client ID.
+    by_client_id: Index<String>,
     /// Sorted by [`RegexCredential::rank`].
     expressions: Vec<Arc<RegexCredential>>,
 }
@@ -139,6 +145,9 @@ impl Directory {
     fn remove(&mut self, old: &Credential) {
         remove_from(&mut self.by_key, &old.key(), &old.id);
         remove_from(&mut self.by_name, &old.name, &old.id);
+        if let Some(client_id) = old.client_id() {
+            remove_from(&mut self.by_client_id, client_id, &old.id);
+        }
         self.expressions.retain(|expression| expression.credential.id != old.id);
     }
 
@@ -151,6 +160,9 @@ impl Directory {
             let new = Arc::new(RegexCredential { credential, pattern, compiled });
             let position = self.expressions.partition_point(|other| other.rank() < new.rank());
             self.expressions.insert(position, new);
+        }
+        if let Some(client_id) = credential.client_id() {
+            add_to(&mut self.by_client_id, client_id.clone(), credential);
         }
         add_to(&mut self.by_key, key, credential);
         add_to(&mut self.by_name, credential.name.clone(), credential);
@@ -180,12 +192,11 @@ impl CredentialStore {
 
     fn set(&self, credential: Arc<Credential>) {
         let mut inner = self.inner.write();
-        inner.remove(&credential.id);
-        let id = Arc::clone(&credential.id);
-        inner.insert(credential);
+        let old = inner.remove(&credential.id);
+        inner.insert(Arc::clone(&credential));
         metrics::CREDENTIALS.set(inner.by_id.len() as i64);
         drop(inner);
-        self.add_change(id);
+        old.iter().chain([&credential]).for_each(|version| self.add_change(version));
     }
 
     fn remove(&self, id: &str) {
@@ -193,13 +204,12 @@ impl CredentialStore {
         let old = inner.remove(id);
         metrics::CREDENTIALS.set(inner.by_id.len() as i64);
         drop(inner);
-        if old.is_some() {
-            self.add_change(Arc::from(id));
-        }
+        old.inspect(|old| self.add_change(old));
     }
 
-    fn add_change(&self, id: Arc<str>) {
-        self.changed.lock().insert(id);
+    fn add_change(&self, credential: &Credential) {
+        self.changed.lock().insert(Arc::clone(&credential.id));
+        self.changed_names.lock().add(credential);
         self.changes_added.notify_one();
     }
 
@@ -228,6 +238,16 @@ impl CredentialStore {
     /// Whether any tenant has such a credential.
     pub(crate) fn has_unnamed(&self) -> bool {
         !self.inner.read().unnamed.by_key.is_empty()
+    }
+
+    /// The credentials of all realms that name this client ID.
+    pub(crate) fn naming(&self, tenant: Option<&str>, client_id: &str) -> Vec<Arc<Credential>> {
+        let inner = self.inner.read();
+        inner
+            .directory(tenant)
+            .and_then(|it| it.by_client_id.get(client_id))
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub fn find_by_name(&self, tenant: Option<&str>, name: &str) -> Option<Arc<Credential>> {
@@ -301,12 +321,11 @@ impl CredentialStore {
     }
 
     /// Applies changed credentials to existing connections. This compiles regular expressions, so
-    /// it must not run on a Tokio worker that serves connections. Returns `true` if connections
-    /// were affected.
-    pub(crate) fn apply_changes(&self) -> bool {
+    /// it must not run on a Tokio worker that serves connections.
+    pub(crate) fn apply_changes(&self) {
         let _guard = self.applying.lock();
+        let names = std::mem::take(&mut *self.changed_names.lock());
         let changed = std::mem::take(&mut *self.changed.lock());
-        let mut affects_connections = false;
         for id in changed {
             let grants = {
                 let mut by_credential = self.grants.lock();
@@ -318,14 +337,12 @@ impl CredentialStore {
                 }
                 grants
             };
-            // A tenant must not cause a pass over all connections. The periodic check ends its own.
-            affects_connections |= grants.iter().any(|grant| grant.tenant().is_none());
             for grant in grants {
                 self.update(&grant);
                 self.changed_clients.add(&grant.client_id);
             }
         }
-        affects_connections
+        self.applied_changes.add(names);
     }
 
     /// Revokes the grant, which ends its connection, if the credential was deleted, or if anything
@@ -359,7 +376,11 @@ impl CredentialStore {
         self.changes_added.notified().await;
     }
 
-    pub(crate) fn deletions(&self) -> &Deletions {
+    pub fn changes(&self) -> &PendingChanges {
+        &self.applied_changes
+    }
+
+    pub fn deletions(&self) -> &Deletions {
         &self.deletions
     }
 
@@ -415,6 +436,7 @@ mod tests {
             cn: None,
             owner: None,
             expires_at_ms: None,
+            signing_key: None,
             database_login: None,
             tenant: None,
         };
@@ -440,7 +462,7 @@ mod tests {
         }
         credentials.apply_changes();
         assert!(grants.iter().all(|grant| grant.may_publish("new") && !grant.may_publish("old")));
-        assert!(first.join().expect("the thread does not panic"));
+        first.join().expect("the thread does not panic");
     }
 
     /// Checks that the first of the `(ID, creation time, pattern)` entries is chosen for `guest-1`,

@@ -9,8 +9,9 @@ use sluice_telemetry::ListenerId;
 use super::credentials::identity::ConnectAttempt;
 use super::credentials::store::CredentialStore;
 use super::passwords::Passwords;
-use super::providers::context::LoginContext;
+use super::providers::context::{LoginContext, credential_owners};
 use super::providers::selection::{EnabledProviders, ProviderSelection};
+use super::providers::witness::Witness;
 use super::providers::{BASIC, SCRAM, provider_names};
 use mount_point::MountPoint;
 use tenant_sources::TenantSources;
@@ -101,15 +102,25 @@ impl ListenerAccess {
         self.uses(BASIC) && providers.enabled().check_tenant_passwords()
     }
 
+    /// See [`LoginContext::credential_owners`].
+    pub(crate) fn credential_owners<'a>(
+        &self,
+        attempt: &ConnectAttempt<'a>,
+    ) -> impl Iterator<Item = Option<&'a str>> + use<'a> {
+        credential_owners(attempt, self.tenant_sources.assigned(attempt.peer).is_some())
+    }
+
     pub(crate) fn login_context<'a>(
         &'a self,
         attempt: &ConnectAttempt<'_>,
         credentials: &'a CredentialStore,
         passwords: &'a Passwords,
+        witness: &'a Witness<'a>,
     ) -> LoginContext<'a> {
         LoginContext {
             credentials,
             passwords,
+            witness,
             realm: &self.realm,
             has_assigned_tenant: self.tenant_sources.assigned(attempt.peer).is_some(),
             accepts_unverified: self.accepts_unverified(attempt.username),

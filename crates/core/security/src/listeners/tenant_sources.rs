@@ -100,7 +100,7 @@ impl TenantSources {
     }
 
     fn in_certificate<'a>(&self, peer: &'a PeerIdentity) -> Option<&'a [String]> {
-        let certificate = peer.certificate.as_ref()?;
+        let certificate = peer.named_certificate()?;
         Some(match self.certificate_field? {
             SubjectField::Organization => certificate.organizations.as_slice(),
             SubjectField::Unit => certificate.units.as_slice(),

@@ -15,6 +15,7 @@ use crate::passwords::hashing::Busy;
 use crate::providers::database::{NAME, ShownRow};
 use crate::providers::selection::ProviderSelection;
 use crate::providers::stored::Configurable;
+use crate::providers::witness::Witness;
 use crate::providers::{AuthOutcome, Authenticator};
 use crate::rules::permissions::AuthRules;
 use crate::tenants::Memberships;
@@ -137,8 +138,8 @@ impl DatabaseTrial<'_> {
             ConnectAttempt { client_id, username, password, peer, tenant: mount.tenant_name() };
         let database = self.provider.database().await;
         let database = database.ok_or_else(|| ManageError::Invalid(UNUSABLE.into()))?;
-        let context =
-            config.listener(&peer.listener).login_context(&attempt, credentials, passwords);
+        let (listener, witness) = (config.listener(&peer.listener), Witness::client());
+        let context = listener.login_context(&attempt, credentials, passwords, &witness);
         let trial = database.trial(&attempt, password.is_some(), &context).await;
         let trial = trial.map_err(|Busy| ManageError::Busy)?;
         Ok(DatabaseAnswer {

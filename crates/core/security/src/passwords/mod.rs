@@ -25,7 +25,6 @@ use login_key::LoginKey;
 pub struct Passwords {
     pool: HashingPool,
     keyed_hashes: Arc<KeyedHashes>,
-    /// Whether a credential without a password refuses its clients.
     require_password: bool,
     tables: Arc<dyn TableStore>,
     tenants: Arc<Tenants>,
@@ -62,19 +61,18 @@ impl Passwords {
         self.keyed_hashes.set_key(key);
     }
 
+    /// Whether a credential without a password refuses its clients.
+    pub(crate) fn are_required(&self) -> bool {
+        self.require_password
+    }
+
     /// Returns the first of `candidates` that has this password, or requires none.
     pub(crate) async fn first_with_password<'a>(
         &self,
         address: Option<IpAddr>,
         candidates: &'a [Arc<Credential>],
-        password: Option<&[u8]>,
+        password: &[u8],
     ) -> Result<Option<&'a Arc<Credential>>, Busy> {
-        let mut candidates = candidates
-            .iter()
-            .filter(|candidate| candidate.password_hash().is_some() || !self.require_password);
-        let Some(password) = password else {
-            return Ok(candidates.find(|candidate| candidate.password_hash().is_none()));
-        };
         let mut different = Vec::new();
         for candidate in candidates {
             if candidate.password_hash().is_none() {

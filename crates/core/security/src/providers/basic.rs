@@ -6,7 +6,7 @@ use sluice_storage::BoxFuture;
 
 use super::context::LoginContext;
 use super::{AuthOutcome, Authenticator, BASIC, Provider};
-use crate::credentials::credential::{CredentialKey, CredentialValue};
+use crate::credentials::credential::{Basic, CredentialKey, CredentialValue};
 use crate::credentials::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
 use crate::passwords::hashing::Busy;
 
@@ -30,6 +30,11 @@ impl Authenticator for BasicAuthenticator {
     }
 }
 
+/// The owner of the sessions that the clients of a credential create.
+pub(crate) fn owner_of(credential: &Basic) -> String {
+    credential.username.as_deref().map_or(OWNER_CLIENT_ID.into(), owner_of_user)
+}
+
 /// Tries the credential for both client ID and user name, then the one for the user name, then the
 /// one for the client ID. Uses the first one that has the client's password or requires none.
 pub(crate) async fn check(
@@ -48,17 +53,15 @@ pub(crate) async fn check(
         // response time does not show which users exist.
         return Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()));
     }
-    let found =
-        context.passwords.first_with_password(attempt.peer.address, &candidates, attempt.password);
+    candidates.retain(|it| it.password_hash().is_some() || !context.passwords.are_required());
+    let found = context.witness.first_with_password(context.passwords, attempt, &candidates);
     if let Some(credential) = found.await?
         && let CredentialValue::Basic(basic) = &credential.value
     {
-        let username = basic.username.as_ref();
         let identity = Identity {
             client_type: credential.client_type,
-            rules: basic.rules.clone(),
-            is_username_verified: username.is_some(),
-            owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
+            is_username_verified: basic.username.is_some(),
+            owner: Some(owner_of(basic)),
             ..Identity::from_attempt(attempt)
         };
         return Ok(AuthOutcome::Success(Box::new(identity), Some(Arc::clone(credential))));

@@ -1,5 +1,6 @@
 //! What a provider needs, besides the CONNECT, to decide about a client.
 
+use super::witness::Witness;
 use crate::credentials::identity::ConnectAttempt;
 use crate::credentials::store::CredentialStore;
 use crate::passwords::Passwords;
@@ -7,6 +8,7 @@ use crate::passwords::Passwords;
 pub(crate) struct LoginContext<'a> {
     pub(crate) credentials: &'a CredentialStore,
     pub(crate) passwords: &'a Passwords,
+    pub(crate) witness: &'a Witness<'a>,
     /// Only stored credentials with this realm are valid.
     pub(crate) realm: &'a str,
     /// The operator or a CA has chosen the client's tenant, rather than the client.
@@ -21,6 +23,13 @@ impl LoginContext<'_> {
         &self,
         attempt: &ConnectAttempt<'a>,
     ) -> impl Iterator<Item = Option<&'a str>> + use<'a> {
-        [attempt.tenant].into_iter().chain(self.has_assigned_tenant.then_some(None))
+        credential_owners(attempt, self.has_assigned_tenant)
     }
+}
+
+pub(crate) fn credential_owners<'a>(
+    attempt: &ConnectAttempt<'a>,
+    has_assigned_tenant: bool,
+) -> impl Iterator<Item = Option<&'a str>> + use<'a> {
+    [attempt.tenant].into_iter().chain(has_assigned_tenant.then_some(None))
 }

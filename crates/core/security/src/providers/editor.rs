@@ -52,7 +52,7 @@ impl ProviderEditor {
         self.writes.store(vec![selection_row(None)]).await
     }
 
-    /// Stores a configuration for later logins on all nodes. `enable` also enables or disables the
+    /// Stores a configuration for all nodes. `enable` also enables or disables the
     /// provider, in the same write.
     pub async fn configure(
         &self,

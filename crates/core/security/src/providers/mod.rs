@@ -23,6 +23,7 @@ mod tenant_field;
 pub(crate) mod tenant_turns;
 #[cfg(test)]
 mod tests;
+pub(crate) mod witness;
 mod x509;
 
 use std::sync::Arc;
@@ -31,10 +32,12 @@ use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::metrics::Authentications;
 
-use super::credentials::credential::Credential;
-use super::credentials::identity::{ConnectAttempt, Identity};
+use super::credentials::identity::ConnectAttempt;
 use super::passwords::hashing::Busy;
 use context::LoginContext;
+use witness::{Check, Witness};
+
+pub(crate) use witness::AuthOutcome;
 
 /// The result of a stored configuration. The error names the invalid field.
 type Built = Result<Arc<dyn Authenticator>, String>;
@@ -77,21 +80,6 @@ pub(super) trait Authenticator: Send + Sync {
     fn database(&self) -> BoxFuture<'_, Option<&database::Database>> {
         Box::pin(async { None })
     }
-}
-
-/// The decision of a provider.
-#[derive(Debug)]
-pub(super) enum AuthOutcome {
-    /// The client may connect. The second field is the stored credential that matched, if any.
-    /// Later changes to that credential also apply to this connection.
-    Success(Box<Identity>, Option<Arc<Credential>>),
-    /// The client is rejected. No other provider is tried.
-    Failure(String),
-    /// The provider does not handle this client. The next provider is tried.
-    Skipped(String),
-    /// A service that the provider needs is unavailable. The next provider is tried. If none
-    /// accepts or rejects the client, the client is told to try again later.
-    Unavailable(String),
 }
 
 /// The registration of a provider, whether it is enabled or not.
@@ -140,6 +128,8 @@ pub struct ConfiguredProvider {
     /// The setting that enables it.
     pub(super) enabled_by: &'static str,
     pub(super) authenticator: Arc<dyn Authenticator>,
+    /// An answer of the provider holds only while this stays the same.
+    configuration: Check,
     /// The metrics that count its outcomes.
     results: &'static Authentications,
 }
@@ -176,7 +166,15 @@ pub fn read_providers(settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
         let results = Authentications::of(name);
         let enabled = is_enabled_in_settings && position.is_some();
         if let Some(authenticator) = create(settings, enabled) {
-            let provider = ConfiguredProvider { name, enabled, enabled_by, authenticator, results };
+            let configuration = Check::of(name);
+            let provider = ConfiguredProvider {
+                name,
+                enabled,
+                enabled_by,
+                authenticator,
+                configuration,
+                results,
+            };
             configured.push((position.unwrap_or(usize::MAX), provider));
         }
     }
@@ -232,6 +230,16 @@ impl ConfiguredProvider {
         attempt: &ConnectAttempt<'_>,
         context: &LoginContext<'_>,
     ) -> Result<AuthOutcome, Busy> {
+        let is_outside = ![BASIC, X509].contains(&self.name);
+        match context.witness {
+            Witness::Record(record) if is_outside => {
+                return Ok(record.answer_of(self.name, self.configuration, attempt));
+            }
+            Witness::Record(_) => return self.authenticator.authenticate(attempt, context).await,
+            Witness::Client(checks) => {
+                checks.lock().extend(is_outside.then_some(self.configuration))
+            }
+        }
         let outcome = self.authenticator.authenticate(attempt, context).await?;
         let counter = match outcome {
             AuthOutcome::Success(..) => &self.results.success,

@@ -11,8 +11,7 @@ use sluice_storage::{Row, StorageError, Table};
 use tokio::sync::watch;
 
 use super::stored::{Configurable, StoredProvider};
-use super::{ANONYMOUS, Authenticator, BASIC, ConfiguredProvider, SCRAM, X509};
-use crate::credentials::identity::Grant;
+use super::{Authenticator, BASIC, ConfiguredProvider, SCRAM, X509};
 use crate::errors::ManageError;
 use crate::json_row::{decode, encode};
 
@@ -43,15 +42,6 @@ impl EnabledProviders {
     pub(crate) fn names(&self) -> Vec<&'static str> {
         let scram = self.scram.then_some(SCRAM);
         self.ordered.iter().map(|provider| provider.name).chain(scram).collect()
-    }
-
-    /// Whether the client is anonymous, or its provider is still enabled.
-    pub fn still_accept(&self, grant: &Grant) -> bool {
-        grant.provider() == ANONYMOUS
-            || self.contains(grant.provider())
-            || (grant.provider() == BASIC
-                && grant.tenant().is_some()
-                && self.check_tenant_passwords())
     }
 
     /// Also without any provider, or a tenant's client would be anonymous, and see all tenants.

@@ -43,7 +43,7 @@ async fn adding_a_provider_needs_only_a_new_module() {
             .admission
             .admit(&attempt)
             .await
-            .map(|grant| grant.expect("not anonymous").provider())
+            .map(|(grant, _)| grant.expect("not anonymous").provider())
     };
     assert_eq!(admit(Some(b"open sesame")).await, Ok("FIXED_TOKEN"));
     let refused = admit(Some(b"open barley")).await.expect_err("a wrong token");
@@ -175,6 +175,7 @@ async fn background_work_runs_while_the_provider_is_enabled() {
         enabled: false,
         enabled_by: "a.enabled",
         authenticator: Arc::new(BackgroundWork(Arc::clone(&running))),
+        configuration: Check::of("A"),
         results: Authentications::of("A"),
     };
     let config = Config { providers: vec![provider], ..Config::default() };

@@ -32,7 +32,7 @@ impl Authenticator for X509Authenticator {
 
 /// Tries the common names of the whole verified chain, the client's own first.
 fn check(attempt: &ConnectAttempt<'_>, context: &LoginContext<'_>) -> AuthOutcome {
-    let Some(certificate) = &attempt.peer.certificate else {
+    let Some(certificate) = attempt.peer.named_certificate() else {
         return AuthOutcome::Skipped("no verified client certificate".into());
     };
     if attempt.cn().is_none() {
@@ -46,7 +46,6 @@ fn check(attempt: &ConnectAttempt<'_>, context: &LoginContext<'_>) -> AuthOutcom
             client_type: credential.client_type,
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of
             // that CA share.
-            rules: credential.rules(attempt.cn()),
             owner: attempt.cn().map(owner_of_certificate),
             ..Identity::from_attempt(attempt)
         };

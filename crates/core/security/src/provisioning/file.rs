@@ -5,11 +5,11 @@ use std::path::Path;
 
 use serde::Deserialize;
 use sluice_mqtt::mount::TenantName;
-use sluice_settings::parse_yaml;
+use sluice_settings::{parse_yaml, replace_references};
 use sluice_user_files::read_text;
 
 use super::open_access::OpenAccess;
-use super::{CredentialDraft, check_password_length};
+use super::{CredentialDraft, check_new_password};
 use crate::config::Config;
 use crate::credentials::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, ENTITY_BYTES, Scram, ScramHash,
@@ -41,6 +41,7 @@ struct FileEntry {
     client_id: Field<String>,
     user_name: Field<String>,
     password: Field<String>,
+    has_password: Option<bool>,
     auth_rules: Field<RulesDefinition>,
 }
 
@@ -60,6 +61,9 @@ enum CredentialsType {
 pub fn check_credentials_file(config: &Config) -> Result<Vec<String>, String> {
     let Some(path) = &config.credentials_file else { return Ok(Vec::new()) };
     let drafts = read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    if let Some(draft) = drafts.iter().find(|draft| draft.password.is_none()) {
+        return Err(format!("{}: {}", path.display(), no_password(draft)));
+    }
     let summary = |open: OpenAccess| {
         open.summary(drafts.iter().filter(|draft| has(draft, open)).map(|draft| &*draft.name))
     };
@@ -67,8 +71,8 @@ pub fn check_credentials_file(config: &Config) -> Result<Vec<String>, String> {
 }
 
 /// Reads the file, and checks everything except conflicts with stored credentials. The drafts have
-/// distinct names and keys: of several entries for one client, the last one counts. Each draft has
-/// a password, which is empty if the credential requires none. This function blocks.
+/// distinct names and keys: of several entries for one client, the last one counts. The password is
+/// empty if the entry asks for none, and `None` if it is left out. This function blocks.
 pub(crate) fn read(path: &Path) -> Result<Vec<CredentialDraft>, String> {
     let size = std::fs::metadata(path).map_err(|error| error.to_string())?.len();
     if size > MAX_FILE_BYTES {
@@ -84,8 +88,17 @@ pub(crate) fn read(path: &Path) -> Result<Vec<CredentialDraft>, String> {
     Ok(drafts.list)
 }
 
+pub(super) fn no_password(draft: &CredentialDraft) -> String {
+    format!(
+        "entry {:?}: add a password, or `hasPassword: false` to accept any password",
+        draft.name
+    )
+}
+
 fn has(draft: &CredentialDraft, open: OpenAccess) -> bool {
-    open.applies_to(&draft.value, draft.password.as_deref())
+    let mut value = draft.value.clone();
+    value.deny_the_rest(None);
+    open.applies_to(&value, draft.password.as_deref())
 }
 
 #[derive(Default)]
@@ -134,6 +147,11 @@ impl FileEntry {
         let client_id = self.client_id.not_empty("clientId").map_err(hint)?;
         let username = self.user_name.not_empty("userName").map_err(hint)?;
         let password = self.password.not_empty("password").map_err(hint)?;
+        let password = password.map(replace_references).transpose();
+        let password = password.map_err(|error| format!("password: {error}"))?;
+        if self.has_password.is_some_and(|has_password| has_password != password.is_some()) {
+            return Err("hasPassword contradicts password".into());
+        }
         let rules =
             self.auth_rules.not_null("authRules")?.map(|rules| rules.into_rules("authRules"));
         let rules = rules.transpose().map_err(hint)?.unwrap_or_default();
@@ -146,7 +164,7 @@ impl FileEntry {
             return Err("clientId or userName must be given".into());
         }
         if let Some(password) = &password {
-            check_password_length(password).map_err(|error| error.to_string())?;
+            check_new_password(password).map_err(|error| error.to_string())?;
         }
         let name = self.name.unwrap_or_else(|| default_name(&username, &client_id));
         let value = match self.credentials_type.scram_hash() {
@@ -165,8 +183,8 @@ impl FileEntry {
             return Err(reason);
         }
         let Credential { name, realm, tenancy, value, .. } = credential;
-        // An omitted password becomes an empty one, which removes the stored password.
-        let password = Some(password.unwrap_or_default());
+        // An empty password removes the stored one.
+        let password = password.or(self.has_password.map(|_| String::new()));
         Ok(CredentialDraft {
             id: None,
             name,

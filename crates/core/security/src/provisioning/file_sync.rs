@@ -1,6 +1,5 @@
 //! Applies the credentials file at startup and at a reload. An entry replaces the existing credential
-//! for the same client. A reload also deletes the credentials of entries that have been removed
-//! since this process last read the file. All other credentials remain.
+//! for the same client, and removing the entry deletes it. All other credentials remain.
 //!
 //! Comparing each password with its stored hash would take minutes for a fleet. So the settings
 //! table has a *fingerprint*: one Argon2 hash of all the file's passwords and their stored hashes.
@@ -12,40 +11,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use ring::digest;
-use sluice_storage::{Row, Table, TableStore};
+use sluice_storage::TableStore;
 use tokio::time::Instant;
 
-use super::{CredentialDraft, CredentialEditor};
+use super::file::no_password;
+use super::file_rows::{FileRows, fingerprint_row, origin_row};
+use super::{CredentialDraft, CredentialEditor, DELETIONS_PER_WRITE};
 use crate::credentials::credential::{Credential, CredentialValue};
 use crate::credentials::store::CredentialStore;
 use crate::durable_put::put_cache_rows;
 use crate::errors::{ManageError, SecurityError};
-use crate::json_row::{decode, encode};
 use crate::passwords::Passwords;
 use crate::passwords::hashing::{Busy, Lane};
 use crate::passwords::keyed_hashes::Lookup;
 use crate::writes::Writes;
 
-const FINGERPRINT_KEY: &[u8] = b"credentials-file";
 /// Further tenants that do not exist are not named.
 const MISSING_TENANTS: usize = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The stored fingerprint.
-#[derive(Default)]
-pub(crate) struct Fingerprint(Mutex<Option<String>>);
-
-impl Fingerprint {
-    /// Applies a row of the settings table. Ignores rows that belong to other components.
-    pub(crate) fn set(&self, key: &[u8], value: Option<&[u8]>) {
-        if key == FINGERPRINT_KEY {
-            *self.0.lock() = value.and_then(|value| decode(value, "fingerprint").ok());
-        }
-    }
-}
 
 /// An entry of the file.
 struct Entry {
@@ -68,9 +52,7 @@ pub struct CredentialsFile {
     passwords: Arc<Passwords>,
     writes: Arc<Writes>,
     tables: Arc<dyn TableStore>,
-    fingerprint: Arc<Fingerprint>,
-    /// The IDs of the credentials that this process has read from the file.
-    file_credentials: Mutex<HashSet<Arc<str>>>,
+    rows: Arc<FileRows>,
 }
 
 impl CredentialsFile {
@@ -82,20 +64,11 @@ impl CredentialsFile {
         writes: Arc<Writes>,
         tables: Arc<dyn TableStore>,
     ) -> Self {
-        Self {
-            path,
-            editor,
-            credentials,
-            passwords,
-            writes,
-            tables,
-            fingerprint: Arc::default(),
-            file_credentials: Mutex::default(),
-        }
+        Self { path, editor, credentials, passwords, writes, tables, rows: Arc::default() }
     }
 
-    pub(crate) fn fingerprint(&self) -> &Arc<Fingerprint> {
-        &self.fingerprint
+    pub(crate) fn rows(&self) -> &Arc<FileRows> {
+        &self.rows
     }
 
     /// Reads the file. If it has an error, nothing changes. Returns the warnings that it has logged.
@@ -111,25 +84,11 @@ impl CredentialsFile {
         let _guard = self.writes.lock().await;
         let removed = self.removed_from_file(&entries);
         self.check_names(&entries, &removed).map_err(file_error)?;
+        self.check_passwords(&mut entries).map_err(file_error)?;
         self.delete_removed(&removed).await.map_err(manage_error)?;
         let is_verified = self.verify_by_fingerprint(&mut entries).await.map_err(manage_error)?;
         let credentials = entries.len();
-        let mut unchanged = 0;
-        let mut reported = Instant::now();
-        for (done, entry) in entries.iter_mut().enumerate() {
-            if reported.elapsed() >= PROGRESS_INTERVAL {
-                tracing::info!(done, credentials, "storing the entries of the credentials file");
-                reported = Instant::now();
-            }
-            match self.apply_entry(entry).await {
-                Ok(is_changed) => unchanged += usize::from(!is_changed),
-                Err(error) => {
-                    return Err(file_error(format!("entry {:?}: {error}", entry.draft.name)));
-                }
-            }
-            let id = entry.verified.as_ref().map(|stored| Arc::clone(&stored.id));
-            self.file_credentials.lock().extend(id);
-        }
+        let unchanged = self.apply_entries(&mut entries).await.map_err(file_error)?;
         if !is_verified {
             self.store_fingerprint(&entries).await.map_err(manage_error)?;
         }
@@ -164,7 +123,7 @@ impl CredentialsFile {
 
     /// The IDs of the credentials that came from the file, and no longer have an entry.
     fn removed_from_file(&self, entries: &[Entry]) -> HashSet<Arc<str>> {
-        let mut ids = self.file_credentials.lock().clone();
+        let mut ids = self.rows.ids();
         for stored in entries.iter().filter_map(|entry| self.stored_for(entry)) {
             ids.remove(&stored.id);
         }
@@ -188,13 +147,67 @@ impl CredentialsFile {
     async fn delete_removed(&self, removed: &HashSet<Arc<str>>) -> Result<(), ManageError> {
         let stored: Vec<_> = removed.iter().filter_map(|id| self.credentials.get(id)).collect();
         self.editor.delete_credentials(&stored).await?;
-        self.file_credentials.lock().retain(|id| !removed.contains(id));
+        self.store_origins(removed.iter(), false).await
+    }
+
+    async fn store_origins(
+        &self,
+        ids: impl Iterator<Item = &Arc<str>>,
+        are_from_file: bool,
+    ) -> Result<(), ManageError> {
+        let rows = Vec::from_iter(ids.map(|id| origin_row(id, are_from_file)));
+        for part in rows.chunks(DELETIONS_PER_WRITE) {
+            self.writes.store(part.to_vec()).await?;
+        }
         Ok(())
+    }
+
+    /// An entry that leaves out its password must not create a credential without one, or remove one.
+    fn check_passwords(&self, entries: &mut [Entry]) -> Result<(), String> {
+        for entry in entries.iter_mut().filter(|entry| entry.draft.password.is_none()) {
+            if self.stored_for(entry).is_none_or(|stored| stored.password_hash().is_some()) {
+                return Err(no_password(&entry.draft));
+            }
+            entry.draft.password = Some(String::new());
+        }
+        Ok(())
+    }
+
+    /// Returns how many credentials are unchanged.
+    async fn apply_entries(&self, entries: &mut [Entry]) -> Result<usize, String> {
+        let (credentials, known) = (entries.len(), self.rows.ids());
+        let (mut done, mut unchanged, mut reported) = (0, 0, Instant::now());
+        for part in entries.chunks_mut(DELETIONS_PER_WRITE) {
+            let mut result = Ok(());
+            for entry in &mut *part {
+                if reported.elapsed() >= PROGRESS_INTERVAL {
+                    tracing::info!(
+                        done,
+                        credentials,
+                        "storing the entries of the credentials file"
+                    );
+                    reported = Instant::now();
+                }
+                match self.apply_entry(entry).await {
+                    Ok(is_changed) => unchanged += usize::from(!is_changed),
+                    Err(error) => {
+                        result = Err(format!("entry {:?}: {error}", entry.draft.name));
+                        break;
+                    }
+                }
+                done += 1;
+            }
+            let ids = part.iter().filter_map(|entry| Some(&entry.verified.as_ref()?.id));
+            let new = Vec::from_iter(ids.filter(|id| !known.contains(*id)));
+            self.store_origins(new.into_iter(), true).await.map_err(|error| error.to_string())?;
+            result?;
+        }
+        Ok(unchanged)
     }
 
     /// If the fingerprint matches, marks all entries as verified, and returns `true`.
     async fn verify_by_fingerprint(&self, entries: &mut [Entry]) -> Result<bool, ManageError> {
-        let Some(fingerprint) = self.fingerprint.0.lock().clone() else { return Ok(false) };
+        let Some(fingerprint) = self.rows.fingerprint() else { return Ok(false) };
         let stored = entries.iter().map(|entry| self.stored_for(entry));
         let Some(stored) = stored.collect::<Option<Vec<_>>>() else { return Ok(false) };
         let digest = digest_of(entries.iter().map(Entry::password).zip(&stored));
@@ -222,9 +235,8 @@ impl CredentialsFile {
         let pairs =
             entries.iter().filter_map(|entry| Some((entry.password(), entry.verified.as_ref()?)));
         let digest = digest_of(pairs);
-        let value = Some(encode(&self.passwords.pool().hash(None, digest.as_ref()).await?));
-        let key = Bytes::from_static(FINGERPRINT_KEY);
-        put_cache_rows(&*self.tables, &[Row { table: Table::Settings, key, value }]);
+        let fingerprint = self.passwords.pool().hash(None, digest.as_ref()).await?;
+        put_cache_rows(&*self.tables, &[fingerprint_row(&fingerprint)]);
         Ok(())
     }
 
@@ -233,6 +245,7 @@ impl CredentialsFile {
     async fn apply_entry(&self, entry: &mut Entry) -> Result<bool, ManageError> {
         let mut draft = entry.draft.clone();
         let old = self.stored_for(entry);
+        draft.value.deny_the_rest(old.as_ref().map(|old| &old.value));
         if let Some(old) = &old
             && (entry.verified.as_ref() == Some(old)
                 || self.has_password(old, entry.password()).await?)

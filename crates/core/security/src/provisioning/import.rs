@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sluice_storage::Row;
 
 use super::open_access::OpenAccess;
-use super::{CredentialDraft, CredentialEditor, check_password_length};
+use super::{CredentialDraft, CredentialEditor, check_new_password};
 use crate::credentials::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, Tenancy, default_name,
 };
@@ -17,6 +17,9 @@ use crate::errors::ManageError;
 use crate::passwords::django::in_common_form;
 use crate::passwords::hashing::hash_error;
 use crate::rules::permissions::{AuthRules, Rule};
+
+const NO_PASSWORD: &str = "there is no password; add one, or ask for credentials that accept any \
+    password (--no-password, or hasPassword: false)";
 
 /// A credential with a client ID, a user name or both. If a credential with the same name exists,
 /// [`CredentialEditor::import`] keeps the values of omitted fields, and
@@ -31,17 +34,16 @@ pub struct ImportedCredential {
     pub client_id: Option<String>,
     pub username: Option<String>,
     pub password: Option<ImportedPassword>,
-    /// Regular expressions for the topics that the client may publish to. An empty list removes the
-    /// expressions, so that all topics are allowed unless the credential has `rules`.
+    /// Regular expressions for the topics that the client may publish to. An empty list allows none.
     pub publish: Option<Vec<String>>,
     /// Like `publish`, for subscriptions.
     pub subscribe: Option<Vec<String>>,
     /// Ordered rules. An empty list denies all topics that no regular expression allows.
     pub rules: Option<Vec<Rule>>,
-    /// Requires a password, and denies an operation for which there are no rules.
+    /// Requires a password, and denies all topics to a credential without rules.
     pub strict: bool,
-    /// Keeps an empty `publish` or `subscribe` list, which then allows nothing.
-    pub keeps_empty_lists: bool,
+    /// Lets [`CredentialEditor::import`] create a credential without a password.
+    pub needs_no_password: bool,
 }
 
 pub enum ImportedPassword {
@@ -282,8 +284,14 @@ impl CredentialEditor {
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
         let old = self.credentials.find_by_name(tenant, name.trim());
         let merges = existing == OnConflict::Merge && old.is_some();
-        let mut basic = match old.as_deref().map(|old| &old.value) {
-            Some(CredentialValue::Basic(basic)) if merges => basic.clone(),
+        let has_rules =
+            imported.publish.is_some() || imported.subscribe.is_some() || imported.rules.is_some();
+        let base = |old: &Credential| match has_rules {
+            true => self.written_out(&old.value),
+            false => old.value.clone(),
+        };
+        let mut basic = match old.as_deref().map(base) {
+            Some(CredentialValue::Basic(basic)) if merges => basic,
             Some(CredentialValue::Scram(_) | CredentialValue::Certificate(_)) => {
                 let error = "a credential of another type has the same name";
                 return Err(ManageError::Conflict(error.into()));
@@ -292,18 +300,11 @@ impl CredentialEditor {
         };
         basic.username = username.or(basic.username);
         basic.client_id = client_id.or(basic.client_id);
-        let kept = |list: Vec<String>| {
-            Some(list).filter(|list| imported.keeps_empty_lists || !list.is_empty())
+        basic.rules = AuthRules {
+            publish: imported.publish.or(basic.rules.publish),
+            subscribe: imported.subscribe.or(basic.rules.subscribe),
+            rules: imported.rules.or(basic.rules.rules),
         };
-        if let Some(publish) = imported.publish {
-            basic.rules.publish = kept(publish);
-        }
-        if let Some(subscribe) = imported.subscribe {
-            basic.rules.subscribe = kept(subscribe);
-        }
-        if let Some(rules) = imported.rules {
-            basic.rules.rules = Some(rules);
-        }
         let mut password = None;
         match imported.password {
             Some(ImportedPassword::Hash(hash)) => {
@@ -314,20 +315,30 @@ impl CredentialEditor {
                 basic.password = Some(hash);
             }
             Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || !merges => {
-                check_password_length(&plain)?;
+                check_new_password(&plain)?;
                 password = Some(plain);
             }
             Some(ImportedPassword::Plain(_)) | None => {}
         }
-        if imported.strict {
-            if password.is_none() && basic.password.is_none() {
+        // Another broker's credentials say exactly what they mean.
+        let is_own = existing == OnConflict::Merge;
+        if password.is_none() && basic.password.is_none() {
+            if imported.strict {
                 return Err(ManageError::Invalid("a strict import requires a password".into()));
             }
+            if is_own && !merges && !imported.needs_no_password {
+                return Err(ManageError::Invalid(NO_PASSWORD.into()));
+            }
+        }
+        if imported.strict {
             basic.rules.deny_by_default();
         }
         let old_type = old.as_ref().filter(|_| merges).map(|old| old.client_type);
         let client_type = imported.client_type.or(old_type).unwrap_or_default();
-        let value = CredentialValue::Basic(basic);
+        let mut value = CredentialValue::Basic(basic);
+        if is_own {
+            value.deny_the_rest(old.as_ref().map(|old| &old.value));
+        }
         let realm = imported.realm.or((!merges).then(String::new));
         let draft =
             CredentialDraft { id: None, name, client_type, realm, tenancy, value, password };

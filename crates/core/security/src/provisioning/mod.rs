@@ -3,6 +3,7 @@
 
 mod dry_run;
 pub(crate) mod file;
+pub(crate) mod file_rows;
 pub(crate) mod file_sync;
 pub(crate) mod import;
 pub(crate) mod open_access;
@@ -10,10 +11,10 @@ pub(crate) mod open_access;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use sluice_settings::refuse_reference;
 use sluice_storage::Row;
 use sluice_telemetry::clock;
 use sluice_tenants::{TenantState, Tenants};
-use tokio::sync::watch;
 
 use super::config::Config;
 use super::credentials::credential::{
@@ -71,7 +72,6 @@ pub struct CredentialEditor {
     providers: Arc<ProviderSelection>,
     tenants: Arc<Tenants>,
     writes: Arc<Writes>,
-    permissions_changed: watch::Sender<()>,
 }
 
 impl CredentialEditor {
@@ -82,9 +82,8 @@ impl CredentialEditor {
         providers: Arc<ProviderSelection>,
         tenants: Arc<Tenants>,
         writes: Arc<Writes>,
-        permissions_changed: watch::Sender<()>,
     ) -> Self {
-        Self { config, credentials, passwords, providers, tenants, writes, permissions_changed }
+        Self { config, credentials, passwords, providers, tenants, writes }
     }
 
     /// Creates or changes a credential. `address` is the IP address of the requester; the hashing
@@ -92,7 +91,7 @@ impl CredentialEditor {
     pub async fn save(
         &self,
         address: Option<IpAddr>,
-        draft: CredentialDraft,
+        mut draft: CredentialDraft,
     ) -> Result<Arc<Credential>, ManageError> {
         let _guard = self.writes.lock_for(draft.tenancy.as_ref()).await;
         self.check_tenant(draft.tenant())?;
@@ -100,6 +99,7 @@ impl CredentialEditor {
             Some(id) => Some(self.credentials.get(id).ok_or(ManageError::NotFound)?),
             None => None,
         };
+        draft.value.deny_the_rest(old.as_ref().map(|old| &old.value));
         let saved = self.put_draft(address, draft, old).await?;
         self.undo_if_orphaned(&saved).await?;
         self.log_open_access(std::iter::once(&*saved));
@@ -233,7 +233,7 @@ impl CredentialEditor {
             CredentialValue::Scram(scram) => {
                 match (password.filter(|password| !password.is_empty()), old) {
                     (Some(password), _) => {
-                        check_password_length(&password)?;
+                        check_new_password(&password)?;
                         let scram_without_keys = scram.clone();
                         let derive_keys = move || scram_without_keys.with_password(&password);
                         *scram = self
@@ -257,7 +257,7 @@ impl CredentialEditor {
     }
 
     async fn hash(&self, address: Option<IpAddr>, password: &str) -> Result<String, ManageError> {
-        check_password_length(password)?;
+        check_new_password(password)?;
         Ok(self.passwords.pool().hash(address, password.as_bytes()).await?)
     }
 
@@ -280,15 +280,25 @@ impl CredentialEditor {
     }
 
     async fn delete_credentials(&self, credentials: &[Arc<Credential>]) -> Result<(), ManageError> {
+        let record =
+            |it: &Arc<Credential>| Deletion::row(it, self.check_tenant(it.tenant()).is_ok());
         for part in credentials.chunks(DELETIONS_PER_WRITE) {
             // The record comes first, so that no client connects between the two.
-            let mut rows: Vec<Row> = part.iter().filter_map(|it| Deletion::row(it)).collect();
+            let mut rows: Vec<Row> = part.iter().filter_map(record).collect();
             rows.extend(
                 part.iter().flat_map(|it| [it.tombstone(), keyed_hashes::tombstone(&it.id)]),
             );
             self.writes.store(rows).await?;
         }
         self.apply_credential_changes().await;
+        Ok(())
+    }
+
+    /// Deletes the records of deleted credentials. Their clients then count as strangers.
+    pub async fn clear_deletions(&self, records: &[Arc<Deletion>]) -> Result<(), ManageError> {
+        for part in records.chunks(DELETIONS_PER_WRITE) {
+            self.writes.store(part.iter().map(|it| it.tombstone()).collect()).await?;
+        }
         Ok(())
     }
 
@@ -353,18 +363,31 @@ impl CredentialEditor {
     }
 
     pub(crate) async fn delete_all_of(&self, tenant: Option<&str>) -> Result<(), ManageError> {
-        self.delete_credentials(&self.credentials.all_of(tenant)).await
+        self.delete_credentials(&self.credentials.all_of(tenant)).await?;
+        // The tenant's earlier deletions lose their names too.
+        let records = self.credentials.deletions().all();
+        let of_tenant = records.iter().filter(|it| it.tenant() == tenant);
+        for part in
+            Vec::from_iter(of_tenant.filter_map(|it| it.nameless_row())).chunks(DELETIONS_PER_WRITE)
+        {
+            self.writes.store(part.to_vec()).await?;
+        }
+        Ok(())
     }
 
     /// Applies changed credentials to existing connections. Compiling their rules can be slow, so
     /// another thread does it.
     pub(crate) async fn apply_credential_changes(&self) {
         let credentials = Arc::clone(&self.credentials);
-        let affects_connections =
-            tokio::task::spawn_blocking(move || credentials.apply_changes()).await;
-        if affects_connections.unwrap_or(true) {
-            self.permissions_changed.send_replace(());
-        }
+        // Joining fails only if the task panics, which is logged.
+        drop(tokio::task::spawn_blocking(move || credentials.apply_changes()).await);
+    }
+
+    /// A credential's value as administrators see it: with nothing left out that allows anything.
+    pub fn written_out(&self, value: &CredentialValue) -> CredentialValue {
+        let mut value = value.clone();
+        value.write_out_gaps(self.config.topic_service.is_some());
+        value
     }
 
     pub fn open_access(&self, credential: &Credential) -> impl Iterator<Item = OpenAccess> {
@@ -381,10 +404,10 @@ impl CredentialEditor {
     }
 }
 
-pub fn check_password_length(password: &str) -> Result<(), ManageError> {
+pub fn check_new_password(password: &str) -> Result<(), ManageError> {
     if password.is_empty() || password.len() > PASSWORD_BYTES {
         let text = format!("the password must be 1 to {PASSWORD_BYTES} bytes long");
         return Err(ManageError::Invalid(text));
     }
-    Ok(())
+    refuse_reference(password).map_err(|why| ManageError::Invalid(format!("the password {why}")))
 }

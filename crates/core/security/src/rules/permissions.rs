@@ -15,88 +15,23 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use regex::RegexBuilder;
-use serde::{Deserialize, Serialize};
 use sluice_mqtt::{QoS, TopicFilter, covers, has_reserved_prefix, is_client_event, sparkplug};
 
 use super::expression::{EXPRESSION_NESTING, ExpressionList, unsupported_expression};
 use super::filter_index::FilterIndex;
+use super::placeholders::PLACEHOLDERS;
 use super::requests::Requests;
 use super::shared_cache::SharedCache;
-use crate::template::PlaceholderTemplate;
 
-/// Ordered rules of one client. A longer list is refused.
-pub const MAX_RULES: usize = 10_000;
+pub use super::auth_rules::{Action, AuthRules, MAX_RULES, Operation, Rule};
+pub(crate) use super::auth_rules::{RULE_BYTES, RULES_PER_LIST};
+pub use super::placeholders::PlaceholderValues;
+pub(crate) use super::placeholders::fill_with_dummy;
+
 /// A client tries up to this many ordered rules one by one. A longer list gets an index.
 const UNINDEXED_RULES: usize = 32;
 /// Indexes that no client uses are kept up to this size, for clients that reconnect.
 const INDEX_CACHE_BYTES: usize = 4 << 20;
-/// Entries in one list of regular expressions. A credential with more is refused.
-pub(crate) const RULES_PER_LIST: usize = 128;
-/// Length of one rule, and of a credential's pattern for a certificate's common name. Longer ones
-/// are refused.
-pub(crate) const RULE_BYTES: usize = 1024;
-
-/// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
-/// `subscribe` use the format of TBMQ, another MQTT broker: a list of regular expressions, one of
-/// which has to match the whole topic or filter.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AuthRules {
-    #[serde(rename = "pubAuthRulePatterns", default)]
-    pub publish: Option<Vec<String>>,
-    #[serde(rename = "subAuthRulePatterns", default)]
-    pub subscribe: Option<Vec<String>>,
-    /// A Sluice extension to TBMQ's format: ordered rules with MQTT filters.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rules: Option<Vec<Rule>>,
-}
-
-/// An ordered rule.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Rule {
-    pub action: Action,
-    #[serde(default)]
-    pub operation: Operation,
-    /// An MQTT filter, which may contain `${clientId}`, `${username}` and `${cn}`.
-    pub filter: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Action {
-    Allow,
-    Deny,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Operation {
-    Publish,
-    /// Subscribing, and receiving messages.
-    Subscribe,
-    #[default]
-    All,
-    /// Only receiving messages, through a subscription that another rule allows.
-    Receive,
-    /// Only subscribing to exactly the rule's filter.
-    SubscribeLiteral,
-    /// Only some requests, such as those with one QoS. Providers create it; it is never stored.
-    #[serde(skip)]
-    Only(Requests),
-}
-
-/// The values that replace the placeholders when rules are compiled for a client.
-#[derive(Clone, Copy, Debug)]
-pub struct PlaceholderValues<'a> {
-    pub client_id: &'a str,
-    pub username: Option<&'a str>,
-    /// The common name of the client's certificate.
-    pub cn: Option<&'a str>,
-}
-
-const PLACEHOLDERS: [&str; 3] = ["clientId", "username", "cn"];
-
 /// The permissions of one client.
 #[derive(Debug, Default)]
 pub struct Permissions {
@@ -135,34 +70,6 @@ struct SharedRules {
 }
 
 impl AuthRules {
-    /// Denies an operation for which there are no rules, instead of allowing all its topics.
-    pub(crate) fn deny_by_default(&mut self) {
-        self.rules.get_or_insert_default();
-    }
-
-    /// Whether an operation has no rules, or has `#` or `.*` without a denial before it.
-    pub(crate) fn allows_all(&self, operation: Operation) -> bool {
-        for rule in self.rules.iter().flatten().filter(|rule| rule.applies_to(operation)) {
-            match (rule.action, rule.operation) {
-                (Action::Allow, Operation::Receive)
-                | (Action::Deny, Operation::SubscribeLiteral) => {}
-                (Action::Allow, _) if rule.filter == "#" => return true,
-                (Action::Allow, _) => {}
-                (Action::Deny, _) => return false,
-            }
-        }
-        match if operation == Operation::Publish { &self.publish } else { &self.subscribe } {
-            Some(expressions) => expressions.iter().any(|text| text == ".*" || text == "#"),
-            None => self.rules.is_none(),
-        }
-    }
-
-    /// All filters and regular expressions.
-    pub(crate) fn texts(&self) -> impl Iterator<Item = &String> {
-        let filters = self.rules.iter().flatten().map(|rule| &rule.filter);
-        self.publish.iter().chain(&self.subscribe).flatten().chain(filters)
-    }
-
     /// Whether checking the rules may compile a regular expression, which can be slow.
     pub(crate) fn has_expressions(&self) -> bool {
         let is_topic = |text: &str| {
@@ -203,76 +110,9 @@ impl AuthRules {
     }
 }
 
-impl Operation {
-    fn requests(self) -> Requests {
-        match self {
-            Self::Publish => Requests::PUBLISH,
-            Self::Subscribe => Requests::READ,
-            Self::All => Requests::ALL,
-            Self::Receive => Requests::RECEIVE,
-            Self::SubscribeLiteral => Requests::SUBSCRIBE_LITERAL,
-            Self::Only(requests) => requests,
-        }
-    }
-
-    pub(crate) fn limited_to(self, limits: Requests, action: Action) -> Self {
-        let requests = self.requests().limited_to(limits);
-        let requests = if action == Action::Deny { requests.for_denial() } else { requests };
-        if requests == self.requests() { self } else { Self::Only(requests) }
-    }
-
-    /// Whether a rule with this operation decides a check, if its filter matches. A check of
-    /// several requests asks whether any of them may be allowed.
-    fn decides(self, action: Action, checked: Requests) -> bool {
-        match action {
-            Action::Allow => self.requests().has_any(checked),
-            Action::Deny => self.requests().has_all(checked),
-        }
-    }
-
-    /// Whether the rule's filter matches only itself.
-    fn is_literal(self) -> bool {
-        self.requests().is_literal
-    }
-}
-
 impl Rule {
     pub fn invalid_reason(&self) -> Option<String> {
         filter_error(&self.filter)
-    }
-
-    /// Whether the rule belongs to the list for publishing, or to that for subscribing.
-    fn applies_to(&self, operation: Operation) -> bool {
-        self.operation.requests().overlaps(operation.requests())
-    }
-}
-
-/// Fills in the same value for all placeholders, to check the syntax.
-pub(crate) fn fill_with_dummy(text: &str) -> Result<String, String> {
-    PlaceholderTemplate::parse(text, &PLACEHOLDERS)?.fill(|_| Ok("x".to_owned()))
-}
-
-impl PlaceholderValues<'_> {
-    /// Replaces the placeholders in `text` with this client's values. Fails if a value is missing,
-    /// or contains `/`, `+`, `#` or NUL (ACL-5).
-    fn fill(&self, text: &str, escape: impl Fn(&str) -> String) -> Result<String, String> {
-        PlaceholderTemplate::parse(text, &PLACEHOLDERS)?
-            .fill(|name| Ok(escape(self.value_of(name)?)))
-    }
-
-    fn value_of(&self, placeholder: &str) -> Result<&str, String> {
-        let (name, value) = match placeholder {
-            "username" => ("user name", self.username),
-            "cn" => ("common name", self.cn),
-            _ => ("client ID", Some(self.client_id)),
-        };
-        let value = value.filter(|value| !value.is_empty());
-        let value =
-            value.ok_or_else(|| format!("the rules need a {name}, but the client has none"))?;
-        if value.contains(['/', '+', '#', '\0']) {
-            return Err(format!("the {name} contains '/', '+', '#' or NUL"));
-        }
-        Ok(value)
     }
 }
 
@@ -308,10 +148,10 @@ fn filter_error(text: &str) -> Option<String> {
 }
 
 impl Permissions {
-    /// Compiles the rules for one client. Fails if they need a value that the client does not have,
-    /// or a value that contains `/`, `+`, `#` or NUL, or if the regular expressions become too
-    /// large. Such a client must be rejected.
+    /// Compiles the rules for one client. Fails if its names make them too large. Such a client must
+    /// be rejected.
     pub fn compile(rules: &AuthRules, values: &PlaceholderValues<'_>) -> Result<Self, String> {
+        let rules = &*values.usable_rules(rules)?;
         let compile = |expressions: &Option<Vec<String>>, operation: Operation| {
             OperationRules::compile(
                 expressions.as_deref(),
@@ -484,12 +324,8 @@ impl RuleList {
 impl IndexedRules {
     fn new(rules: &[&Rule], client: &PlaceholderValues<'_>) -> Result<Self, String> {
         let shared = SharedRules::find_or_index(rules)?;
-        let mut values: [Box<str>; 3] = Default::default();
-        for (number, name) in PLACEHOLDERS.into_iter().enumerate() {
-            if shared.uses_placeholder[number] {
-                values[number] = client.value_of(name)?.into();
-            }
-        }
+        let value = |at: usize| if shared.uses_placeholder[at] { client.all()[at] } else { "" };
+        let values = std::array::from_fn(|at| value(at).into());
         Ok(Self { shared, values })
     }
 

@@ -39,6 +39,39 @@ fn the_first_matching_rule_decides() {
     assert!(!permissions.may_receive("a/secret/x") && permissions.may_receive("a/x"));
 }
 
+/// ACL-5: an unusable value allows nothing, denies at least what its plain text would, and leaves the
+/// other rules alone. Long lists have an index of their own.
+#[test]
+fn an_unusable_value_affects_only_its_rules_and_never_widens_access() {
+    let values = ["a/b", "+", "#", "a+", "", "/", "+/#", "a/${cn}"];
+    for (value, padding) in values.into_iter().flat_map(|value| [(value, 0), (value, 40)]) {
+        for name in ["${clientId}", "${username}", "${cn}"] {
+            let client =
+                PlaceholderValues { client_id: value, username: Some(value), cn: Some(value) };
+            let mut rules = vec![rule(Action::Allow, "padding"); padding];
+            rules.extend([
+                rule(Action::Allow, &format!("own/{name}/#")),
+                rule(Action::Deny, &format!("all/x-{name}/key")),
+                rule(Action::Allow, "all/#"),
+            ]);
+            let list = Some(vec![format!("pattern/{name}.*"), "plain".into()]);
+            let rules = AuthRules { publish: list.clone(), subscribe: list, rules: Some(rules) };
+            let permissions =
+                Permissions::compile(&rules, &client).expect("the client may connect");
+            let allows =
+                |topic: &str| permissions.may_publish(topic) || permissions.may_subscribe(topic);
+            for text in [value, "other"] {
+                assert!(
+                    !allows(&format!("own/{text}/t")) && !allows(&format!("pattern/{text}")),
+                    "{value}"
+                );
+            }
+            assert!(!allows(&format!("all/x-{}/key", value.replace(['+', '#'], "y"))), "{value}");
+            assert!(allows("all/other") && allows("plain"), "{value}");
+        }
+    }
+}
+
 /// ACL-5
 #[test]
 fn placeholder_values_are_plain_text() {
@@ -46,14 +79,6 @@ fn placeholder_values_are_plain_text() {
         rules: Some(vec![rule(Action::Allow, filter)]),
         ..AuthRules::default()
     };
-    for client_id in ["a/b", "+", "#", "a+", ""] {
-        let values = PlaceholderValues { client_id, ..CLIENT };
-        assert!(Permissions::compile(&rules("dev/${clientId}/#"), &values).is_err(), "{client_id}");
-    }
-    assert!(
-        Permissions::compile(&rules("dev/${cn}/#"), &CLIENT).is_err(),
-        "the client has no common name"
-    );
     let permissions = Permissions::compile(&rules("dev/x-${clientId}-${username}/+"), &CLIENT);
     let permissions = permissions.expect("the rules are valid");
     assert!(permissions.may_publish("dev/x-c1-u/t") && !permissions.may_publish("dev/x-c2-u/t"));
@@ -237,7 +262,7 @@ fn clients_share_a_long_list_even_if_it_has_placeholders() {
     let memory = allocation_counter::measure(|| second = compile("two").ok());
     assert!(memory.bytes_current < 1024, "{memory:?}");
     assert!(second.is_some_and(|two| two.may_publish("two/7") && !two.may_publish("one/7")));
-    assert!(compile("a/b").is_err());
+    assert!(!compile("a/b").unwrap().may_publish("a/b/7"));
 }
 
 #[test]

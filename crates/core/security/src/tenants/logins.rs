@@ -15,7 +15,7 @@ use crate::credentials::store::CredentialStore;
 use crate::listeners::ListenerAccess;
 use crate::providers::X509;
 
-pub(super) const SEPARATOR: char = ':';
+pub(crate) const SEPARATOR: char = ':';
 
 impl Memberships {
     /// For explanations: the tenant that a login leads to, and its user name there. Returns `None`

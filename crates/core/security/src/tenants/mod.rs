@@ -7,13 +7,12 @@
 //!
 //! A tenant's administrators see why its clients were refused, so no reason names a tenant.
 
-pub(crate) mod fallback;
 pub(crate) mod logins;
 
 use std::sync::Arc;
 
+use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::Mount;
-use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_tenants::Tenants;
 
 use super::config::Config;
@@ -59,7 +58,11 @@ impl Memberships {
 
     /// Does not look the tenant up, so that a client without a login cannot tell whether it exists.
     pub(crate) fn check_named_tenant(&self, attempt: &ConnectAttempt<'_>) -> Result<(), AuthError> {
-        self.config.listener(&attempt.peer.listener).tenant_sources.check(attempt).map_err(denied)
+        self.config
+            .listener(&attempt.peer.listener)
+            .tenant_sources
+            .check(attempt)
+            .map_err(AuthError::denied)
     }
 
     /// `attempt` has passed [`Self::check_named_tenant`].
@@ -71,21 +74,22 @@ impl Memberships {
         let listener = self.config.listener(&attempt.peer.listener);
         let proven = identity.tenant.as_deref().or(listener.tenant_sources.assigned(attempt.peer));
         if attempt.tenant.is_some() && attempt.tenant != proven {
-            return Err(denied("the login does not belong to this tenant"));
+            return Err(AuthError::denied("the login does not belong to this tenant"));
         }
         let username = identity.username.as_deref();
         let Some(name) = proven else {
             let Some(point) = &listener.mount_point else { return Ok(Membership::default()) };
-            let mount =
-                point.for_client(attempt.client_id, username, &self.tenants).map_err(denied)?;
+            let mount = point
+                .for_client(attempt.client_id, username, &self.tenants)
+                .map_err(AuthError::denied)?;
             return Ok(Membership { tenant: None, mount });
         };
-        let tenant = self.tenants.get(name).ok_or_else(|| denied("the tenant does not exist"))?;
-        if !tenant.is_active() {
-            return Err(denied("the tenant is suspended"));
-        }
+        let tenant =
+            self.tenants.get(name).ok_or_else(|| AuthError::denied("the tenant does not exist"))?;
         if username.is_some_and(|name| name.len() > TENANT_USERNAME_BYTES) {
-            return Err(denied(format!("the user name has over {TENANT_USERNAME_BYTES} bytes")));
+            return Err(AuthError::denied(format!(
+                "the user name has over {TENANT_USERNAME_BYTES} bytes"
+            )));
         }
         Ok(Membership { mount: tenant.mount().clone(), tenant: Some(tenant) })
     }
@@ -117,8 +121,4 @@ impl Memberships {
         let mounted = listeners.filter_map(|it| it.mount_point.as_ref()?.strip(global));
         mounted.chain([global]).map(split).collect()
     }
-}
-
-fn denied(detail: impl Into<String>) -> AuthError {
-    AuthError::new(ReasonCode::NotAuthorized, detail)
 }

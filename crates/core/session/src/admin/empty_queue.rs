@@ -14,8 +14,8 @@ use sluice_storage::{Incarnation, QueueKey, QueuedMessage, SessionQueues, Storag
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::{Instant, timeout_at};
 
-use super::commands::SessionError;
 use crate::client::conn::EndReason;
+use crate::lifecycle::commands::SessionError;
 use crate::lifecycle::groups::finish_return;
 use crate::state::events::Events;
 use crate::state::registry::{Locked, Registry};

@@ -14,12 +14,12 @@ use sluice_storage::{
 use tokio::time::{Instant, timeout};
 
 use super::answers::{ClientState, Question};
-use super::commands::SessionError;
 use super::empty_queue::{Emptied, within};
 use super::nodes::Nodes;
 use super::trace_reader::TraceReader;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
+use crate::lifecycle::commands::SessionError;
 use crate::publish::gate::SlowedPublisher;
 use crate::state::registry::Registry;
 use crate::subscribe::edit::{EditError, SubscriptionEdit};

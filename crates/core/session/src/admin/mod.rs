@@ -2,7 +2,6 @@
 //!
 //! * `views`: sessions, subscriptions and backlogs
 //! * `unacknowledged`: the connections that owe acknowledgements
-//! * `commands`: disconnects clients and deletes sessions, on any node
 //! * `empty_queue`: deletes the waiting messages of a session on this node
 //! * `rewrite_node`: this node's part in a change of the rewrite rules
 //! * `trace_node`: this node's part in a packet trace
@@ -18,7 +17,6 @@
 //! * `tenant_data`: finds and removes the sessions and messages of a tenant
 
 pub(crate) mod answers;
-pub(crate) mod commands;
 mod drained_groups;
 pub(crate) mod empty_queue;
 pub(crate) mod inspector;

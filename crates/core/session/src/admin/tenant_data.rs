@@ -13,10 +13,10 @@ use sluice_storage::{Leases, StorageError};
 use tokio::time::{sleep, timeout};
 
 use super::answers::Question;
-use super::commands::{SessionCommands, SessionError};
 use super::nodes::Nodes;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
+use crate::lifecycle::commands::{SessionCommands, SessionError};
 use crate::retained::RetainedMessages;
 
 /// This many removals run at the same time, and so share a sync.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_mqtt::ClientId;
 use sluice_routing::Subscriptions;
+use sluice_security::Security;
 use sluice_storage::{AppendOutcome, Durability, Epoch};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -16,7 +17,7 @@ use crate::client::request::ConnectRequest;
 use crate::dependencies::Dependencies;
 use crate::directory::{ClaimInProgress, Directory};
 use crate::engine::BoxFuture;
-use crate::lifecycle::wills::{allows_will, count_denied};
+use crate::lifecycle::wills::{count_denied, is_denied};
 use crate::row::claim::{Claim, has_denied_will};
 use crate::row::format::{SessionCommand, SessionRow};
 use crate::row::updates::command_row;
@@ -36,6 +37,7 @@ pub(crate) struct ClusterClaims {
     tables: TableWriter,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
+    security: Arc<Security>,
 }
 
 impl ClusterClaims {
@@ -45,6 +47,7 @@ impl ClusterClaims {
             tables: TableWriter::new(dependencies),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
+            security: Arc::clone(&dependencies.security),
         })
     }
 
@@ -52,12 +55,13 @@ impl ClusterClaims {
     fn denied_will(&self, session: Option<&Session>, request: &ConnectRequest) -> Option<Epoch> {
         let row = self.directory.get(&request.client_id)?;
         let session = session.filter(|session| session.epoch == row.epoch);
-        // This node does not know the permissions of a session from another node. Those of the new
-        // connection apply instead, if it has the same identity.
+        // For a session from another node, this node has no answer of the login database. That for
+        // the new connection applies instead, if it has the same identity.
         let is_same_identity = row.owner.is_some() && row.owner.as_ref() == request.owner();
         let new_grant = request.grant.as_ref().filter(|_| is_same_identity);
-        let grant = session.and_then(|session| session.grant.as_ref()).or(new_grant)?;
-        (!allows_will(grant, row.will.as_deref()?)).then_some(row.epoch)
+        let grant = session.and_then(|session| session.grant.as_ref()).or(new_grant);
+        let (will, grant) = (row.will.as_deref()?, grant.map(Arc::as_ref));
+        is_denied(&request.client_id, will, grant, &self.security).then_some(row.epoch)
     }
 }
 

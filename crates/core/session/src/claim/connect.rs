@@ -19,6 +19,7 @@ use sluice_tenants::Quota;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admission::{Admission, Permit, TARGET};
+use super::eviction::Eviction;
 use super::order::ClaimOrder;
 use super::protocol::{Claims, StoredClaim};
 use super::queue::QueueOpener;
@@ -86,6 +87,7 @@ pub(crate) struct Connector {
     queues: Arc<dyn SessionQueues>,
     journal: Journal,
     opener: Arc<QueueOpener>,
+    eviction: Eviction,
     security: Arc<Security>,
     subscriptions: Arc<Subscriptions>,
 }
@@ -117,6 +119,7 @@ impl Connector {
             queues: Arc::clone(&dependencies.queues.session),
             journal: dependencies.journal.clone(),
             opener: QueueOpener::new(dependencies, engine.has_remote_queues(), members),
+            eviction: Eviction::new(dependencies, registry, engine, lifecycle),
             security: Arc::clone(&dependencies.security),
             subscriptions: Arc::clone(&dependencies.subscriptions),
         }
@@ -301,11 +304,11 @@ impl Connector {
             ..Session::new(row, permits.session, application_permit)
         });
         session.update_memory_use(client_id);
-        if old.as_ref().is_some_and(|old| inherit_wills(client_id, session, old)) {
+        if old.as_ref().is_some_and(|old| inherit_wills(client_id, session, old, &self.security)) {
             self.engine.store(client_id, session);
         }
         if let Some(old) = &old {
-            note_discarded_will(client_id, session, old, &self.journal);
+            note_discarded_will(client_id, session, old, &self.security, &self.journal);
         }
         self.lifecycle.displace(client_id, old, session_present);
         self.lifecycle.publish_wills_now(client_id, session);
@@ -355,13 +358,12 @@ impl Connector {
         }
         // Permission changes are applied only to registered connections, so this one has missed any
         // change during its handshake. This check must follow `add_connection`.
-        end_if_not_permitted(&self.security, &conn, &self.security.providers.enabled());
-        self.lifecycle.cancel_denied_will(client_id, locked);
+        end_if_not_permitted(&self.security, &conn);
         conn
     }
 
     /// Gives the older connection time to handle the packets that it has received, and then locks
-    /// the session. Fails if another identity (user or certificate) owns the session.
+    /// the session. Fails if another identity (user or certificate) keeps the session.
     async fn lock<'a>(
         &'a self,
         request: &ConnectRequest,
@@ -370,6 +372,15 @@ impl Connector {
         let locked = self.registry.lock_after_read(&request.client_id, request.owner(), deadlines);
         let locked = timeout_at(deadlines.claim, locked).await;
         let mut locked = locked.map_err(|_| ReasonCode::ServerUnavailable)?;
+        if let Some(foreign) = self.eviction.foreign_session(request, locked.session().as_ref()) {
+            drop(locked);
+            let evict = async {
+                self.eviction.evict(request, &foreign).await;
+                self.registry.lock(&request.client_id).await
+            };
+            let evicted = timeout_at(deadlines.claim, Box::pin(evict)).await;
+            locked = evicted.map_err(|_| ReasonCode::ServerUnavailable)?;
+        }
         let session = locked.session().as_ref();
         if session.is_some_and(|old| old.belongs_to_another_user(request.owner())) {
             return Err(ReasonCode::NotAuthorized);

@@ -6,12 +6,14 @@
 //! * `admission`: limits the CONNECTs in progress
 //! * `order`: orders the claims of one client ID
 //! * `queue`: attaches the session's queue to a new connection
+//! * `eviction`: removes another user's session that must not keep a client out
 //! * `connect`: the steps of a CONNECT before and after its claim is stored
 //! * `ownership`: in a cluster, follows the claims and failures of other nodes
 
 pub(crate) mod admission;
 pub(crate) mod cluster;
 pub(crate) mod connect;
+mod eviction;
 pub(crate) mod order;
 pub(crate) mod ownership;
 pub(crate) mod protocol;

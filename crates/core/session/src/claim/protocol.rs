@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::ClientId;
+use sluice_security::Security;
 use sluice_storage::Epoch;
 use sluice_telemetry::clock;
 use tokio::time::{Instant, timeout_at};
@@ -46,6 +47,7 @@ pub(crate) struct Claims {
     registry: Arc<Registry>,
     lifecycle: Arc<Lifecycle>,
     members: Arc<GroupMembers>,
+    security: Arc<Security>,
 }
 
 impl Claims {
@@ -64,6 +66,7 @@ impl Claims {
             registry: Arc::clone(registry),
             lifecycle: Arc::clone(lifecycle),
             members: Arc::clone(members),
+            security: Arc::clone(&dependencies.security),
         })
     }
 
@@ -275,7 +278,7 @@ impl Claims {
         // that the dispatcher will ignore.
         let mut session = self.registry.existing_session(client_id, row);
         if let Some(old) = &old {
-            inherit_wills(client_id, &mut session, old);
+            inherit_wills(client_id, &mut session, old, &self.security);
         }
         *locked.session() = Some(session);
         self.lifecycle.displace(client_id, old, resumes);

@@ -13,7 +13,7 @@ use sluice_events::history::{ClientEvent, Traffic};
 use sluice_mqtt::codec::{DecodeError, Disconnect};
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
-use sluice_security::Grant;
+use sluice_security::{Evidence, Grant};
 use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::{CountGuard, clock, metrics, task};
 use sluice_tenants::Tenant;
@@ -149,9 +149,9 @@ pub(crate) struct Conn {
     /// the client events under `$SYS`.
     pub(crate) grant: Option<Arc<Grant>>,
     /// The user name in CONNECT, unless `grant` has the same one. An anonymous client has no grant,
-    /// and SCRAM has its own user name. This name is used only to check whether the client is
-    /// blocked.
+    /// and SCRAM has its own user name.
     pub(crate) unverified_username: Option<Box<str>>,
+    pub(crate) evidence: Arc<Evidence>,
     /// The authentication method in CONNECT.
     pub(crate) method: Option<Box<str>>,
     /// The wall-clock time at which the client connected.
@@ -250,6 +250,7 @@ impl Conn {
             replays: Replays::default(),
             peer: request.peer.clone(),
             grant: request.grant.clone(),
+            evidence: Arc::clone(&request.evidence),
             unverified_username: request.unverified_username.clone(),
             method: request.method.as_deref().map(Box::from),
             connected_ms: clock::wall_ms(),
@@ -329,7 +330,7 @@ impl Conn {
     }
 
     /// Like [`Self::end`], with details that only administrators see.
-    pub(crate) fn end_because(&self, end: EndReason, cause: &'static str) {
+    pub(crate) fn end_because(&self, end: EndReason, cause: impl Into<Cow<'static, str>>) {
         self.end(self.explained(end, cause));
     }
 

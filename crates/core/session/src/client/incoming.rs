@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use sluice_delivery::Socket;
+use sluice_security::Lineage;
 use sluice_telemetry::ListenerId;
 use tokio::time::Instant;
 
@@ -15,6 +16,7 @@ pub struct TlsPeer {
     /// The verified certificate chain in DER, beginning with the peer's own certificate. Empty if
     /// the peer sent none.
     pub chain: Vec<Vec<u8>>,
+    pub lineage: Lineage,
     /// The host name that the peer has requested (SNI), in lower case.
     pub server_name: Option<Box<str>>,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sluice_delivery::OutboxSettings;
 use sluice_mqtt::ClientId;
-use sluice_security::{ClientType, Grant};
+use sluice_security::{ClientType, Evidence, Grant};
 use sluice_storage::{Epoch, Incarnation};
 use sluice_telemetry::clock;
 use sluice_tenants::Tenant;
@@ -21,6 +21,7 @@ pub(crate) struct ConnectRequest {
     pub(crate) peer: PeerInfo,
     /// The client's permissions. `None` for an anonymous client, to which no topic rules apply.
     pub(crate) grant: Option<Arc<Grant>>,
+    pub(crate) evidence: Arc<Evidence>,
     /// The user name in the CONNECT, unless `grant` has the same one.
     pub(crate) unverified_username: Option<Box<str>>,
     /// The Authentication Method property of the CONNECT (MQTT 5).

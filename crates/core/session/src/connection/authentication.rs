@@ -10,7 +10,8 @@ use sluice_mqtt::codec::{self, Auth, Connect, DecodeError, Packet, Peer};
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ProtocolVersion, ReasonCode};
 use sluice_security::{
-    AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, ScramExchange, Security,
+    AuthError, ClientCertificate, ConnectAttempt, Evidence, Grant, PeerIdentity, ScramExchange,
+    Security,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -60,18 +61,19 @@ impl From<ReasonCode> for Refusal {
 
 impl From<AuthError> for Refusal {
     fn from(error: AuthError) -> Self {
-        let is_authentication = !error.is_database_outage;
+        let is_authentication = !error.is_database_outage();
         let mount = error.tenant.as_ref().map(Mount::tenant).unwrap_or_default();
         Self { detail: Some(error.detail), is_authentication, mount, ..error.reason.into() }
     }
 }
 
 /// An authenticated client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Authenticated {
     /// The client's permissions. `None` for an anonymous client, which can use all topics except
     /// the client events under `$SYS`.
     pub(super) grant: Option<Arc<Grant>>,
+    pub(super) evidence: Arc<Evidence>,
     /// The Authentication Method for CONNACK.
     pub(super) method: Option<String>,
     /// The Authentication Data for CONNACK: the last message of the SCRAM exchange.
@@ -80,13 +82,14 @@ pub(super) struct Authenticated {
 
 /// Returns the client's listener, address and TLS certificate, as the transport reports them.
 pub(super) fn peer_identity(peer: &PeerInfo) -> PeerIdentity {
-    let chain = peer.tls.as_ref().map(|tls| tls.chain.as_slice()).unwrap_or_default();
+    let certificate =
+        peer.tls.as_ref().and_then(|tls| ClientCertificate::of_chain(&tls.chain, &tls.lineage));
     PeerIdentity {
         listener: peer.listener.clone(),
         address: peer.address.map(|address| address.ip()),
         may_be_remote: peer.may_be_remote,
         secure: peer.tls.is_some(),
-        certificate: ClientCertificate::of_chain(chain).map(Arc::new),
+        certificate: certificate.map(Arc::new),
         server_name: peer.tls.as_ref().and_then(|tls| tls.server_name.clone()),
     }
 }
@@ -109,7 +112,7 @@ where
         // Otherwise, slow password checks would keep other clients from connecting.
         drop(evicted);
         let started = Instant::now();
-        let grant = security.admission.admit(attempt).await?;
+        let (grant, evidence) = security.admission.admit(attempt).await?;
         // A client that has given up may have reconnected already. This attempt would take over its
         // session, and then publish the Will.
         if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
@@ -117,7 +120,7 @@ where
                 ConnectAttempt { tenant: mount_of(grant.as_deref()).tenant_name(), ..*attempt };
             return Err(security.admission.record_abandoned(&attempt).into());
         }
-        return Ok(Authenticated { grant, ..Authenticated::default() });
+        return Ok(Authenticated { grant, evidence: Arc::new(evidence), method: None, data: None });
     };
     // SCRAM has exactly one challenge and one response.
     let data = connect.properties.authentication_data.as_deref();
@@ -137,8 +140,9 @@ where
         return Err(ReasonCode::ProtocolError.into());
     }
     let data = response.authentication_data.as_deref();
-    let (grant, data) = security.admission.finish_scram(&exchange, data, attempt, None)?;
-    Ok(Authenticated { grant: Some(grant), method: Some(method.to_owned()), data: Some(data) })
+    let (grant, evidence, data) = security.admission.finish_scram(&exchange, data, attempt)?;
+    let (evidence, method) = (Arc::new(evidence), Some(method.to_owned()));
+    Ok(Authenticated { grant: Some(grant), evidence, method, data: Some(data) })
 }
 
 /// Sends a challenge and reads the response. The only other packet that the client may send at this
@@ -209,8 +213,8 @@ pub(super) fn reauthenticate(
             Ok(())
         }
         (ReasonCode::ContinueAuthentication, Some(exchange)) => {
-            let finished = security.admission.finish_scram(&exchange, data, &attempt, Some(grant));
-            let (_, data) = finished.map_err(end_reason)?;
+            let finished = security.admission.repeat_scram(&exchange, data, &attempt, grant);
+            let data = finished.map_err(end_reason)?;
             conn.outbox.control(&auth_packet(ReasonCode::Success, method, &data));
             Ok(())
         }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_routing::RateLimits;
-use sluice_security::{EnabledProviders, Grant, Security};
+use sluice_security::{Changes, Grant, Security};
 use sluice_storage::Epoch;
 use sluice_telemetry::{clock, metrics};
 use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 use crate::client::conn::{Conn, EndReason};
-use crate::client::permissions::{end_as_unauthorized, end_if_not_permitted, has_lost_permissions};
+use crate::client::permissions::{end_if_not_permitted, end_if_revoked};
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
 use crate::lifecycle::transitions::Lifecycle;
@@ -24,6 +24,10 @@ use crate::state::registry::Registry;
 
 /// The length of a round of checks. It is short enough to enforce a keep alive of one second.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// After each pass over the connections, the judge rests this many times as long. So a stream of
+/// changes, which a tenant can cause, takes only a small part of one thread.
+const REST_PER_PASS: u32 = 4;
 
 /// Ends the connections that may not stay open.
 pub(crate) struct ConnectionChecks {
@@ -70,17 +74,16 @@ impl ConnectionChecks {
                 // the packets that have arrived meanwhile.
                 continue;
             }
-            let providers = self.security.providers.enabled();
             let has_revocations =
                 std::mem::replace(&mut revocations, Grant::revocations()) != revocations;
             if has_revocations || self.drain.is_isolated() {
-                self.registry.each_connection(|conn| self.check(conn, &providers)).await;
+                self.registry.each_connection(|conn| self.check(conn)).await;
             }
             let later = rounds.split_off(&(round_in(Duration::ZERO) as u64 + 1));
             let due = std::mem::replace(&mut rounds, later).into_values();
             for epoch in due.chain([self.registry.take_unchecked()]).flatten() {
                 if let Some(conn) = self.registry.connection(epoch) {
-                    self.check(&conn, &providers);
+                    self.check(&conn);
                     let round = round_in(self.time_to_next_check(&conn)) as u64;
                     rounds.entry(round).or_default().push(epoch);
                 }
@@ -93,7 +96,7 @@ impl ConnectionChecks {
         }
     }
 
-    fn check(&self, conn: &Conn, providers: &EnabledProviders) {
+    fn check(&self, conn: &Conn) {
         if self.drain.is_isolated() {
             let end = EndReason::Server(ReasonCode::UseAnotherServer);
             conn.end_because(end, "the node cannot reach Kafka");
@@ -101,9 +104,7 @@ impl ConnectionChecks {
             conn.end(EndReason::KeepAlive);
         } else if conn.is_append_overdue(self.append_timeout) {
             conn.end(EndReason::StorageFailed);
-        } else if has_lost_permissions(conn, providers, clock::wall_ms()) {
-            end_as_unauthorized(conn);
-        } else {
+        } else if !end_if_revoked(conn) {
             conn.update_activity();
         }
     }
@@ -125,14 +126,27 @@ impl ConnectionChecks {
         }
     }
 
-    /// Ends connections that have lost their permissions (see [`has_lost_permissions`]), and
-    /// connections of newly blocked clients.
+    /// Judges the connections again that a change may concern.
     pub(crate) async fn apply_permission_changes(self: Arc<Self>) {
-        let mut changes = self.security.permission_changes();
-        while changes.changed().await.is_ok() {
-            let providers = self.security.providers.enabled();
-            let check = |conn: &Arc<Conn>| end_if_not_permitted(&self.security, conn, &providers);
-            self.registry.each_connection(check).await;
+        let mut changes_for_all = self.security.permission_changes();
+        loop {
+            let only: Option<Changes> = tokio::select! {
+                biased;
+                Ok(()) = changes_for_all.changed() => None,
+                changes = self.security.credentials.changes().take() => Some(changes),
+            };
+            let started = Instant::now();
+            let judge = |conn: &Arc<Conn>| {
+                let concern =
+                    |it| conn.evidence.depends_on(it, conn.own_id(), conn.grant.as_deref());
+                if only.as_ref().is_none_or(concern) {
+                    end_if_not_permitted(&self.security, conn);
+                } else {
+                    end_if_revoked(conn);
+                }
+            };
+            self.registry.each_connection(judge).await;
+            tokio::time::sleep(started.elapsed() * REST_PER_PASS).await;
         }
     }
 }

@@ -7,7 +7,7 @@ use sluice_delivery::{DeliveryConfig, OutboxSettings, ReceivePermissions};
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
-    Peer, Will, connack_v3_code, encode_within,
+    Peer, connack_v3_code, encode_within,
 };
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
@@ -199,7 +199,8 @@ impl Handshakes {
         let client_id = global_id(&mount, own_id.as_str()).map_err(in_mount)?;
         self.identify(&mut stream.tap, |traced| traced == client_id.as_str());
         let (grant, asked_at) = (authenticated.grant.as_deref(), Instant::now());
-        let will = self.wills.admit(will, &client_id, &peer, grant).await.map_err(in_mount)?;
+        let will =
+            self.wills.admit(will, &client_id, &peer, &authenticated).await.map_err(in_mount)?;
         if let Some(grant) = grant.filter(|grant| grant.has_topic_service()) {
             if !connect.clean_start
                 && !Box::pin(self.subscribing.ask_about_stored(&client_id, grant)).await
@@ -306,9 +307,9 @@ impl Handshakes {
         &self,
         connect: &Connect,
         client_id: &ClientId,
-        will: Option<Will>,
+        will: Option<Box<WillRow>>,
         peer: PeerInfo,
-        Authenticated { grant, method, .. }: &Authenticated,
+        Authenticated { grant, evidence, method, .. }: &Authenticated,
     ) -> ConnectRequest {
         let expiry_s = effective_expiry(&self.config, connect);
         let client_type = grant.as_ref().map(|grant| grant.client_type());
@@ -322,9 +323,10 @@ impl Handshakes {
             keep_alive_s: effective_keep_alive(&self.config, connect),
             application: expiry_s > 0 && client_type == Some(ClientType::Application),
             settings: outbox_settings(&self.delivery, client_id.clone(), connect, grant.as_ref()),
-            will: will.map(|will| Box::new(WillRow::new(will))),
+            will,
             peer,
             grant: grant.clone(),
+            evidence: Arc::clone(evidence),
             unverified_username: username.filter(|_| username != granted_username).map(Box::from),
             method: method.clone(),
             tap: None,

@@ -5,16 +5,17 @@ use std::sync::Arc;
 use sluice_mqtt::codec::{Connect, Will};
 use sluice_mqtt::{ClientId, ReasonCode, is_bridge_state, is_reserved};
 use sluice_rules::{Client, RuleStore, sender};
-use sluice_security::{Grant, Requests, Security};
+use sluice_security::{Grant, Requests, Security, Sender};
 use sluice_storage::facts::{Journal, WillFate};
 use sluice_telemetry::{Throttle, clock, metrics};
 
-use super::authentication::Refusal;
+use super::authentication::{Authenticated, Refusal};
 use crate::client::conn::mount_of;
 use crate::client::incoming::PeerInfo;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
 use crate::publish::rules::rewrite_in_tenant;
+use crate::row::will::WillRow;
 
 static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
@@ -50,9 +51,10 @@ impl WillChecks {
         will: Option<Will>,
         client_id: &ClientId,
         peer: &PeerInfo,
-        grant: Option<&Grant>,
-    ) -> Result<Option<Will>, Refusal> {
+        Authenticated { grant, evidence, .. }: &Authenticated,
+    ) -> Result<Option<Box<WillRow>>, Refusal> {
         let Some(mut will) = will else { return Ok(None) };
+        let grant = grant.as_deref();
         let (id, mount) = (client_id.as_str(), mount_of(grant));
         let own_id = mount.own_client_id(id).unwrap_or(id);
         let username = grant.and_then(Grant::verified_username);
@@ -71,12 +73,9 @@ impl WillChecks {
             refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, reason)
         };
         let topic = mount.topic(&will.topic).map_err(too_long)?.into_owned();
-        let mut final_topic = Some(&will.topic);
-        if let Some(grant) = grant.filter(|grant| !grant.checks_rewritten(&will.topic)) {
-            grant.set_original_will_topic(&will.topic, original.as_ref().unwrap_or(&will.topic));
-            final_topic = final_topic.filter(|_| original.is_none());
-        }
-        for checked in original.iter().chain(final_topic) {
+        let is_checked =
+            original.is_none() || grant.is_none_or(|it| it.checks_rewritten(&will.topic));
+        for checked in original.iter().chain(is_checked.then_some(&will.topic)) {
             if self.allows(grant, checked, &will).await? {
                 continue;
             }
@@ -95,7 +94,8 @@ impl WillChecks {
         let sender = Client { id, ..client };
         let stamped = rules.sender().stamp(&will.topic, mount, &own, &sender, clock::wall_ms);
         let properties = mount.properties(stamped).map_err(too_long)?.to_vec();
-        Ok(Some(Will { topic, properties, ..will }))
+        let sender = Sender::new(evidence, grant, original.as_deref());
+        Ok(Some(Box::new(WillRow::new(Will { topic, properties, ..will }, &sender))))
     }
 
     /// Fails if the topic service has to decide, and is away. It is not asked again later.

@@ -16,6 +16,7 @@ use sluice_events::history::ClientEventKind;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_routing::RetainedTable;
+use sluice_security::Security;
 use sluice_storage::facts::{Journal, WillFate};
 use sluice_storage::{Epoch, LogOffset, NodeId, Row, StorageError, is_integration};
 use sluice_telemetry::{clock, metrics, task};
@@ -59,6 +60,7 @@ pub(crate) struct Lifecycle {
     drain: Arc<Drain>,
     session_handles: Arc<SessionHandles>,
     retained: Arc<RetainedTable>,
+    security: Arc<Security>,
     journal: Journal,
     timers: Timers,
 }
@@ -84,6 +86,7 @@ impl Lifecycle {
             drain: Arc::clone(drain),
             session_handles: Arc::clone(&dependencies.session_handles),
             retained: Arc::clone(&dependencies.retained),
+            security: Arc::clone(&dependencies.security),
             journal: dependencies.journal.clone(),
             timers: Timers::default(),
         })
@@ -126,7 +129,7 @@ impl Lifecycle {
             self.members.track_former_member(client_id);
             self.members.client_disconnected(client_id);
         }
-        let mut session = self.registry.existing_session(client_id, row);
+        let mut session = self.rebuilt_session(client_id, row);
         session.update_memory_use(client_id);
         if was_connected {
             self.note_waiting_will(client_id, &session);
@@ -233,18 +236,18 @@ impl Lifecycle {
         let Some(session) = locked.session() else { return };
         let is_early = session.will_awaits_only_grace();
         if is_early {
-            make_will_pending(client_id, session, &self.journal);
+            make_will_pending(client_id, session, &self.security, &self.journal);
         }
         self.handle_offline_session(client_id, &mut locked, is_early);
     }
 
     /// Removes a Will that has become denied from the session's row. This cannot wait until the
-    /// Will is due, because a session that is rebuilt from its row has no permissions to check.
+    /// Will is due, because a restart forgets the answers of the login database.
     pub(crate) fn cancel_denied_will(self: &Arc<Self>, id: &ClientId, locked: &mut Locked<'_>) {
         if let Some(session) = locked.session()
             && session.will.is_some()
             && !self.engine.is_superseded(id, session.epoch)
-            && drop_denied_will(id, session, &self.journal)
+            && drop_denied_will(id, session, &self.security, &self.journal)
         {
             match session.conn {
                 Some(_) => self.engine.store(id, session),
@@ -276,7 +279,7 @@ impl Lifecycle {
         }
         if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
             drop_outdated_will(client_id, session, &self.retained, &*self.engine);
-            make_will_pending(client_id, session, &self.journal);
+            make_will_pending(client_id, session, &self.security, &self.journal);
             row_changed = true;
         }
         self.note_waiting_will(client_id, session);
@@ -513,7 +516,13 @@ impl Lifecycle {
         if row.will.is_some() {
             metrics::LAST_WILL_CLIENTS.inc();
         }
-        self.registry.existing_session(client_id, row)
+        self.rebuilt_session(client_id, row)
+    }
+
+    fn rebuilt_session(&self, client_id: &ClientId, row: SessionRow) -> Session {
+        let sender = row.will.as_ref().and_then(|will| will.sender());
+        let grant = sender.and_then(|it| it.follow_database(&self.security, client_id.as_str()));
+        Session { grant, ..self.registry.existing_session(client_id, row) }
     }
 
     /// Ends the connection after a panic. Otherwise, the session would stay connected, keep

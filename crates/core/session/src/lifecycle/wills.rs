@@ -14,14 +14,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_routing::RetainedTable;
-use sluice_security::Grant;
+use sluice_security::{Grant, Security};
 use sluice_storage::facts::{Journal, WillFate};
 use sluice_storage::{PendingAppend, Publisher};
 use sluice_telemetry::{Direction, DropReason, clock, metrics, record_dropped};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::client::conn::mount_of;
 use crate::dependencies::Dependencies;
 use crate::drain::Drain;
 use crate::engine::Engine;
@@ -34,14 +33,17 @@ use crate::state::will_in_progress::{WillInProgress, WillRetry};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Makes the session's Will pending, or drops it if the client may no longer publish it.
-pub(crate) fn make_will_pending(client_id: &ClientId, session: &mut Session, journal: &Journal) {
-    drop_denied_will(client_id, session, journal);
+pub(crate) fn make_will_pending(
+    client_id: &ClientId,
+    session: &mut Session,
+    security: &Security,
+    journal: &Journal,
+) {
+    drop_denied_will(client_id, session, security, journal);
     let Some(will) = session.will.take() else { return };
     count_for_tenant(session, &will);
     metrics::LAST_WILL_CLIENTS.dec();
-    let incarnation = session.incarnation;
-    let epoch = session.epoch;
-    session.pending_wills.push(PendingWill { incarnation, epoch, will });
+    session.pending_wills.push(PendingWill::new(session.incarnation, session.epoch, will));
 }
 
 /// Drops the Will of a crashed connection if it would replace a later retained message (WIL-11).
@@ -76,8 +78,13 @@ fn count_for_tenant(session: &Session, will: &WillRow) {
 }
 
 /// Returns whether the session had a Will that its client may no longer publish.
-pub(super) fn drop_denied_will(id: &ClientId, session: &mut Session, journal: &Journal) -> bool {
-    let Some(will) = denied_will(session) else { return false };
+pub(super) fn drop_denied_will(
+    id: &ClientId,
+    session: &mut Session,
+    security: &Security,
+    journal: &Journal,
+) -> bool {
+    let Some(will) = denied_will(id, session, security) else { return false };
     journal.note_will(id.as_str(), will.topic(), WillFate::Denied);
     count_denied(id, will);
     metrics::LAST_WILL_CLIENTS.dec();
@@ -85,19 +92,24 @@ pub(super) fn drop_denied_will(id: &ClientId, session: &mut Session, journal: &J
     true
 }
 
-fn denied_will(session: &Session) -> Option<&WillRow> {
-    session.will.as_deref().filter(|will| !is_allowed(session, will))
+fn denied_will<'a>(
+    id: &ClientId,
+    session: &'a Session,
+    security: &Security,
+) -> Option<&'a WillRow> {
+    session.will.as_deref().filter(|will| is_denied(id, will, session.grant.as_deref(), security))
 }
 
-/// Whether the client may still publish this Will. Its authorization rules may have changed since
-/// its CONNECT, or its credential may have been deleted.
-fn is_allowed(session: &Session, will: &WillRow) -> bool {
-    session.grant.as_ref().is_none_or(|grant| allows_will(grant, will))
-}
-
-/// A grant has no say about a Will from a listener with another mount point.
-pub(crate) fn allows_will(grant: &Grant, will: &WillRow) -> bool {
-    mount_of(Some(grant)).own_topic(will.topic()).is_none_or(|own| grant.may_publish_will(own))
+/// Whether the client's access has been taken away since the CONNECT that has set this Will.
+pub(crate) fn is_denied(
+    id: &ClientId,
+    will: &WillRow,
+    grant: Option<&Grant>,
+    security: &Security,
+) -> bool {
+    will.sender()
+        .and_then(|it| it.objection_to_will(security, id.as_str(), will.topic(), grant))
+        .is_some()
 }
 
 pub(crate) fn count_denied(id: &ClientId, will: &WillRow) {
@@ -109,29 +121,37 @@ pub(crate) fn count_denied(id: &ClientId, will: &WillRow) {
 /// this function copies `wills_in_progress`, the list of those that are being published. If the
 /// Will of `old` has become pending but the client may no longer publish it, removes that Will and
 /// returns `true`: the session's row must then be stored again.
-pub(crate) fn inherit_wills(id: &ClientId, session: &mut Session, old: &Session) -> bool {
+pub(crate) fn inherit_wills(
+    id: &ClientId,
+    session: &mut Session,
+    old: &Session,
+    security: &Security,
+) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
-    if let Some(will) = old.will.as_ref().filter(|will| is_allowed(old, will))
-        && session.pending_wills.iter().any(|pending| pending.epoch == old.epoch)
-    {
+    let is_pending = session.pending_wills.iter().any(|pending| pending.epoch == old.epoch);
+    let Some(will) = old.will.as_deref().filter(|_| is_pending) else { return false };
+    if denied_will(id, old, security).is_none() {
         count_for_tenant(session, will);
+        return false;
     }
-    let Some(will) = denied_will(old) else { return false };
-    let count = session.pending_wills.len();
     session.pending_wills.retain(|pending| pending.epoch != old.epoch);
-    let is_removed = session.pending_wills.len() < count;
-    if is_removed {
-        count_denied(id, will);
-    }
-    is_removed
+    count_denied(id, will);
+    true
 }
 
 /// Notes the Will of `old` if the claim that led to `new` has discarded it.
-pub(crate) fn note_discarded_will(id: &ClientId, new: &Session, old: &Session, journal: &Journal) {
+pub(crate) fn note_discarded_will(
+    id: &ClientId,
+    new: &Session,
+    old: &Session,
+    security: &Security,
+    journal: &Journal,
+) {
     if let Some(will) = &old.will
         && new.pending_wills.iter().all(|pending| pending.epoch != old.epoch)
     {
-        let fate = if is_allowed(old, will) { WillFate::Reconnected } else { WillFate::Denied };
+        let fate =
+            denied_will(id, old, security).map_or(WillFate::Reconnected, |_| WillFate::Denied);
         journal.note_will(id.as_str(), will.topic(), fate);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_routing::DelayedReservation;
-use sluice_security::DelayedSender;
+use sluice_security::Sender;
 use sluice_storage::{AppendCallback, AppendOutcome, Durability, Row, TableStore};
 
 use super::rules::Destination;
@@ -20,13 +20,8 @@ pub(super) struct Delay {
 impl Delay {
     pub(super) fn of(destination: &Destination<'_>, conn: &Conn) -> Option<Self> {
         let due_ms = destination.due_ms()?;
-        let sender = DelayedSender::encode(
-            conn.grant.as_deref(),
-            conn.unverified_username.as_deref(),
-            conn.peer.address.map(|address| address.ip()),
-            destination.replaced(),
-        );
-        Some(Self { due_ms, sender })
+        let sender = Sender::new(&conn.evidence, conn.grant.as_deref(), destination.replaced());
+        Some(Self { due_ms, sender: sender.to_json() })
     }
 }
 

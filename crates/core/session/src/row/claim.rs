@@ -169,8 +169,7 @@ fn wills_after_claim(row: &SessionRow, resumes: bool, now_ms: u64) -> Vec<Pendin
         }
     };
     if is_due {
-        let SessionRow { incarnation, epoch, .. } = *row;
-        pending_wills.push(PendingWill { incarnation, epoch, will: will.clone() });
+        pending_wills.push(PendingWill::new(row.incarnation, row.epoch, will.clone()));
     }
     pending_wills
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use sluice_mqtt::{ClientId, PacketId, ProtocolVersion};
 use sluice_storage::{
-    Epoch, Incarnation, Row, StorageError, Table, decode_leading_row, decode_row, encode_row,
+    Epoch, Incarnation, Row, StorageError, Table, decode_leading_row, encode_row,
 };
 use sluice_telemetry::clock;
 
@@ -18,6 +18,10 @@ use super::will::{PendingWill, WillRow};
 
 /// A session with this Session Expiry Interval never expires (MQTT 5 section 3.1.2.11.2).
 pub(crate) const NEVER: u32 = u32::MAX;
+
+/// Stands in for a missing [`SessionRow::queue_limit`] if more follows. Release 0.3.0 takes it for a
+/// limit, which is never the lower one.
+const NO_LIMIT: NonZeroU32 = NonZeroU32::MAX;
 
 /// The stored form of a session, or a claim for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -307,25 +311,35 @@ impl SessionRow {
         Row { table: Table::Sessions, key: session_key(client_id), value: Some(self.encode()) }
     }
 
+    /// The fields are followed by the report, the queue's limit and the Will's sender, as far as the
+    /// last of these that is set.
     pub(super) fn encode(&self) -> Bytes {
         let fields = encode_row(self);
-        if self.report.is_empty() && self.queue_limit.is_none() {
+        let sender = self.will.as_ref().map_or(&[][..], |will| &will.sender);
+        let limit = self.queue_limit.or((!sender.is_empty()).then_some(NO_LIMIT));
+        if self.report.is_empty() && limit.is_none() {
             return fields;
         }
         let omitted_stamp: &[u8] = if self.stamp.is_none() { &[0] } else { &[] };
-        let limit = self.queue_limit.map(|limit| encode_row(&limit)).unwrap_or_default();
-        [&fields[..], omitted_stamp, &encode_row(&self.report)[..], &limit[..]].concat().into()
+        let limit = limit.map(|limit| encode_row(&limit)).unwrap_or_default();
+        [&fields[..], omitted_stamp, &encode_row(&self.report)[..], &limit[..], sender]
+            .concat()
+            .into()
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
-        match decode_leading_row::<Self>(value, "session")? {
-            (row, []) => Ok(row),
-            (row, rest) => {
-                let (report, rest) = decode_leading_row(rest, "session")?;
-                let limit = (!rest.is_empty()).then(|| decode_row(rest, "session")).transpose()?;
-                Ok(row.with_report(report).with_queue_limit(limit))
+        let (mut row, mut rest) = decode_leading_row::<Self>(value, "session")?;
+        if !rest.is_empty() {
+            (row.report, rest) = decode_leading_row(rest, "session")?;
+        }
+        if !rest.is_empty() {
+            let (limit, sender) = decode_leading_row(rest, "session")?;
+            row.queue_limit = Some(limit).filter(|limit| *limit != NO_LIMIT);
+            if let Some(will) = &mut row.will {
+                will.sender = sender.into();
             }
         }
+        Ok(row)
     }
 }
 

@@ -38,6 +38,7 @@ fn will(delay_s: u32) -> WillRow {
         retain: false,
         expiry_s: None,
         properties: vec![],
+        sender: Box::default(),
     }
 }
 
@@ -286,6 +287,7 @@ fn a_session_row_survives_encoding() {
         retain: true,
         expiry_s: Some(9),
         properties: vec![1, 1],
+        sender: Box::default(),
     };
     let version = ProtocolVersion::V5;
     let will = Box::new(will);
@@ -314,6 +316,20 @@ fn a_session_row_survives_encoding() {
     let owned = row.owned_by(Some("user:u".into()));
     let stored = owned.row(&ClientId::new("c")).value.expect("not a tombstone");
     assert_eq!(SessionRow::decode(&stored).expect("the row is valid"), owned);
+}
+
+/// A node of release 0.3.0 reads the limit, and ignores what follows it.
+#[test]
+fn the_sender_of_a_will_follows_everything_that_an_earlier_release_reads() {
+    let (without_sender, _) = rows_with_will();
+    for limit in [None, std::num::NonZeroU32::new(7)] {
+        let will = Some(Box::new(WillRow { sender: [1, 2, 3].into(), ..will(0) }));
+        let row = SessionRow { will, ..without_sender.clone() }.with_queue_limit(limit);
+        assert_eq!(SessionRow::decode(&row.encode()).expect("the row is valid"), row);
+        let earlier =
+            without_sender.clone().with_queue_limit(limit.or(std::num::NonZeroU32::new(u32::MAX)));
+        assert_eq!(row.encode(), [&earlier.encode()[..], &[1, 2, 3]].concat());
+    }
 }
 
 /// The rows of a connection with epoch 10: while it has a Will, and once that is pending.

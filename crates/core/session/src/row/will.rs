@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_rules::sender;
+use sluice_security::Sender;
 use sluice_storage::{
     Batch, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
 };
@@ -28,6 +29,10 @@ pub(crate) struct WillRow {
     pub(crate) retain: bool,
     pub(super) expiry_s: Option<u32>,
     pub(super) properties: Vec<u8>,
+    /// An encoded [`Sender`], which follows the other fields of the session's row. It is empty in a
+    /// pending Will, and in a row of release 0.3.0 or earlier.
+    #[serde(skip)]
+    pub(super) sender: Box<[u8]>,
 }
 
 /// The most bytes of a payload that a [`WillView`] has.
@@ -45,7 +50,7 @@ pub struct WillView {
 }
 
 impl WillRow {
-    pub(crate) fn new(will: sluice_mqtt::codec::Will) -> Self {
+    pub(crate) fn new(will: sluice_mqtt::codec::Will, sender: &Sender) -> Self {
         Self {
             delay_s: will.delay_s,
             topic: will.topic,
@@ -54,7 +59,12 @@ impl WillRow {
             retain: will.retain,
             expiry_s: will.expiry_s,
             properties: will.properties,
+            sender: sender.to_compact(),
         }
+    }
+
+    pub(crate) fn sender(&self) -> Option<Sender> {
+        Sender::from_compact(&self.sender)
     }
 
     pub(crate) fn view(&self) -> WillView {
@@ -105,6 +115,12 @@ pub(crate) struct PendingWill {
 }
 
 impl PendingWill {
+    pub(crate) fn new(incarnation: Incarnation, epoch: Epoch, mut will: Box<WillRow>) -> Self {
+        // The decision to publish the Will is made.
+        will.sender = Box::default();
+        Self { incarnation, epoch, will }
+    }
+
     /// See [`WillRow::batch`].
     pub(crate) fn batch(&self, client_id: &ClientId, at_ms: u64) -> Arc<Batch> {
         let Self { incarnation, epoch, .. } = *self;

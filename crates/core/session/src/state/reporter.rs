@@ -325,8 +325,8 @@ impl Reporter {
         peer: &PeerInfo,
         username: Option<&str>,
     ) -> Subject {
-        let own_certificate = peer.tls.as_ref().and_then(|tls| tls.chain.get(..1));
-        let certificate = own_certificate.and_then(ClientCertificate::of_chain);
+        let certificate = (peer.tls.as_ref())
+            .and_then(|tls| ClientCertificate::of_chain(tls.chain.get(..1)?, &tls.lineage));
         let common_name = certificate.as_ref().and_then(|own| own.common_names.first());
         Subject {
             epoch,

@@ -51,8 +51,8 @@ pub(crate) struct Session {
     pub(crate) wills_in_progress: ThinVec<Arc<WillInProgress>>,
     /// The session does not end while this has due events.
     pub(crate) report: Report,
-    /// The permissions of the last connection. They also apply to the Will. `None` if the client is
-    /// anonymous, or if the session was rebuilt from its row.
+    /// The permissions of the last connection. `None` if the client is anonymous. A session that was
+    /// rebuilt from its row has one only if its Will depends on the login database.
     pub(crate) grant: Option<Arc<Grant>>,
     /// The authenticated identity, such as `user:alice`, that a client must have to take over the
     /// session. If `None`, any client may take it over.

@@ -126,12 +126,10 @@ async fn check(
     let database =
         &if may_look_up { api.security.database_trials.answers(client).await? } else { Vec::new() };
     let (operation, topic) = (body.operation.into(), body.topic.as_str());
-    let query = AccessQuery { client_id, username, common_name: None, operation, topic, database };
-    let mut answer = decide(&api, &query, address).await.map_err(ApiError::invalid)?;
-    let mut block = api.security.blocks.block_of(client_id, username, address);
+    let query =
+        AccessQuery { client_id, username, common_name: None, address, operation, topic, database };
+    let mut answer = decide(&api, &query).await.map_err(ApiError::invalid)?;
     if answer.is_from_database {
-        let mount = api.security.memberships.mount_of(client_id);
-        block = block.or_else(|| api.security.blocks.block_of_database_user(&mount, username));
         if session.is_some_and(|session| session.disconnected_ms.is_none()) {
             answer.explanation +=
                 " If the rows have changed, the connected client follows at its next recheck.";
@@ -139,10 +137,10 @@ async fn check(
             answer.explanation += " If the client sends a user name, check again with that name.";
         }
     }
-    if let Some(block) = block {
+    if let Some(block) = answer.block.take() {
         let explanation = match scope.tenant() {
             Some(_) => "The client cannot connect: the operator has blocked it.".into(),
-            None => format!("The client cannot connect: `{}` is blocked.", block.value),
+            None => format!("The client cannot connect: `{block}` is blocked."),
         };
         answer = refused(answer, explanation);
     }
@@ -163,14 +161,10 @@ fn own_topic(mount: &Mount, global: &str) -> Result<String, ApiError> {
 }
 
 /// Checks each topic that a session would check. Fails if the query's topic is invalid.
-async fn decide(
-    api: &Api,
-    query: &AccessQuery<'_>,
-    address: Option<IpAddr>,
-) -> Result<AccessDecision, String> {
+async fn decide(api: &Api, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
     let explainer = &api.security.explainer;
     let mut answer = explainer.explain_access(query)?;
-    let topics = match checked_topics(api, query, address).map_err(|error| error.to_string()) {
+    let topics = match checked_topics(api, query).map_err(|error| error.to_string()) {
         Ok(topics) => topics,
         Err(reason) => return Ok(refused(answer, format!("Sluice refuses this: {reason}."))),
     };
@@ -182,10 +176,10 @@ async fn decide(
         let step = AccessQuery { topic, ..*query };
         if query.operation == Operation::Publish && number < topics.len() {
             answer = explainer.explain_rules(&step)?;
-            answer = explainer.ask_topic_service(answer, &step, address).await;
+            answer = explainer.ask_topic_service(answer, &step).await;
         } else {
             answer = explainer.explain_access(&step)?;
-            answer = explainer.ask_topic_service(answer, &step, address).await;
+            answer = explainer.ask_topic_service(answer, &step).await;
             if answer.allowed
                 && let Some(restriction) = restriction_of(api.sessions.config(), &step)
             {
@@ -211,9 +205,8 @@ fn refused(answer: AccessDecision, explanation: String) -> AccessDecision {
 fn checked_topics(
     api: &Api,
     query: &AccessQuery<'_>,
-    address: Option<IpAddr>,
 ) -> Result<Vec<String>, Box<dyn std::error::Error>> {
-    let address = Some((address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
+    let address = Some((query.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0).into());
     let mount = api.security.memberships.mount_of(query.client_id);
     let id = mount.own_client_id(query.client_id);
     let client = Client { id: id.unwrap_or(query.client_id), username: query.username, address };

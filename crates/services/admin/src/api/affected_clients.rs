@@ -27,8 +27,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 struct SelectorBody {
     /// The client has logged in with a credential of one of these names.
     credentials: Vec<String>,
-    /// Limits `credentials` to the clients that these new rules would disconnect, because a
-    /// placeholder has no valid value for them.
+    /// Limits `credentials` to the clients that these new rules would disconnect, because their names
+    /// would make the rules too large.
     #[schema(value_type = Option<Object>)]
     auth_rules: Option<AuthRules>,
     /// One of these authentication providers has accepted the client.

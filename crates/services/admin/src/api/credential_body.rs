@@ -51,16 +51,16 @@ pub(super) struct CredentialBody {
     /// - SCRAM: userName, password, algorithm (SHA-256 or SHA-512), authRules.
     /// - X_509: certCnPattern, certCnIsRegex, authRulesMapping.
     ///
-    /// authRules contains pubAuthRulePatterns and subAuthRulePatterns: lists of regular expressions
-    /// (omitted: everything is allowed; empty: nothing). It can also contain rules: a list of
-    /// objects with action (allow or deny), filter, and operation (publish, subscribe, all, receive
-    /// or subscribeLiteral).
+    /// authRules contains pubAuthRulePatterns and subAuthRulePatterns: lists of regular expressions.
+    /// It can also contain rules: a list of objects with action (allow or deny), filter, and
+    /// operation (publish, subscribe, all, receive or subscribeLiteral). Everything that they do not
+    /// allow is denied. Only a credential that has never had authRules allows all topics.
     ///
     /// authRulesMapping maps keywords to authRules objects. A client gets the rules of the longest
     /// keyword that occurs in its certificate's common name.
     credentials_value: Value,
-    /// As in a response. If this is true, the password of an MQTT_BASIC credential must not be
-    /// empty. If it is false, a new credential can have a null or empty password.
+    /// Only if this is false can an MQTT_BASIC credential be created without a password, or lose its
+    /// password. Its clients can then send any password, or none.
     has_password: Option<bool>,
     /// Not stored. This field and the remaining ones let you send a response back.
     #[schema(value_type = Option<Object>)]
@@ -174,17 +174,15 @@ impl CredentialBody {
             rules,
         );
 
-        // Responses hide the password, so a copy of one must not become a credential without it.
         let has_password =
             self.has_password.or(self.additional_info["mqttBasicPasswordIsSet"].as_bool());
-        let expects_password = has_password.unwrap_or(password.is_present() && !is_tbmq_format);
         let password = password.nullable();
         let lacks_password = match self.id {
-            None => expects_password && password.as_deref().is_none_or(str::is_empty),
+            None => password.as_deref().is_none_or(str::is_empty),
             // In an update, null keeps the password, and an empty one removes it.
-            Some(_) => has_password == Some(true) && password.as_deref() == Some(""),
+            Some(_) => password.as_deref() == Some(""),
         };
-        if lacks_password {
+        if lacks_password && has_password != Some(false) {
             let error = no_value("password");
             return Err(format!("{error}; to accept any password, set hasPassword to false"));
         }

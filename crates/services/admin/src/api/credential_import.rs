@@ -44,9 +44,11 @@ struct ImportBody {
     header_line: Option<String>,
     /// The tenant of all lines. Default: the caller's, or else that in the column `tenant`.
     tenant: Option<String>,
-    /// Require a password, and deny publishing or subscribing if there are no rules for it.
+    /// Require a password, and deny all topics to a credential without rules.
     #[serde(default)]
     strict: bool,
+    /// If this is false, a file without a column for passwords creates credentials that accept any.
+    has_password: Option<bool>,
     /// The line number that error messages use for the first line of `file`. Set it if `file` is
     /// part of a larger file. Default: 1.
     #[serde(default = "default_first_line")]
@@ -118,8 +120,7 @@ struct CheckedLine {
 /// defaults to a combination of the user name and the client ID. If several lines have the same
 /// name, they must be for the same client, and the last one wins. Empty fields do not change
 /// existing values, except in the columns `PUB_AUTH_RULE_PATTERNS` and `SUB_AUTH_RULE_PATTERNS`.
-/// There, an empty field removes the list of regular expressions, which allows all topics unless
-/// the credential has `rules` or the import is `strict`. If a line is invalid, nothing is imported.
+/// There, an empty field allows no topic. If a line is invalid, nothing is imported.
 ///
 /// Each password takes 20 to 30 ms to hash, so send at most 100 plain-text passwords in one
 /// request. `sluice ctl credentials import` splits large files.
@@ -151,7 +152,7 @@ async fn import(
                 line_numbers.push(number);
                 credentials.push(ImportedCredential {
                     strict: body.strict,
-                    keeps_empty_lists: dialect == Dialect::Tbmq,
+                    needs_no_password: body.has_password.map_or(dialect == Dialect::Tbmq, |it| !it),
                     ..credential
                 });
             }
@@ -301,7 +302,6 @@ impl Mapping {
         let entries = field.split(self.auth_rules_delimiter).map(str::trim);
         let entries = entries.filter(|entry| !entry.is_empty());
         let patterns: Vec<String> = entries.flat_map(expressions_for).collect();
-        // Only a field that is completely empty removes the restriction.
         if patterns.is_empty() && !field.is_empty() {
             return Err(format!("{column} contains only separators or spaces"));
         }

@@ -118,23 +118,11 @@ struct CredentialPasswordBody {
 
 impl CredentialView {
     fn new(api: &Api, credential: &Credential, dialect: Dialect) -> Self {
-        let (has_password, mut value) = match &credential.value {
-            CredentialValue::Basic(basic) => {
-                let value = json!({ "clientId": basic.client_id, "userName": basic.username,
-                    "password": null, "authRules": basic.rules });
-                (basic.password.is_some(), value)
-            }
-            CredentialValue::Scram(scram) => {
-                let value = json!({ "userName": scram.username, "password": null,
-                    "algorithm": scram.hash.name(), "authRules": scram.rules });
-                (true, value)
-            }
-            CredentialValue::Certificate(certificate) => {
-                let mapping: BTreeMap<_, _> = certificate.rules.iter().cloned().collect();
-                let value = json!({ "certCnPattern": certificate.cn,
-                    "certCnIsRegex": certificate.is_expression, "authRulesMapping": mapping });
-                (false, value)
-            }
+        let mut value = value_json(api, &credential.value);
+        let has_password = match &credential.value {
+            CredentialValue::Basic(basic) => basic.password.is_some(),
+            CredentialValue::Scram(_) => true,
+            CredentialValue::Certificate(_) => false,
         };
         if dialect == Dialect::Tbmq {
             tbmq::write_credential_value(&mut value);
@@ -161,6 +149,19 @@ impl CredentialView {
             credentials_value: value.to_string(),
             additional_info: is_basic.then(|| json!({ "mqttBasicPasswordIsSet": has_password })),
         }
+    }
+}
+
+/// The `credentialsValue` of a response.
+pub(super) fn value_json(api: &Api, value: &CredentialValue) -> Value {
+    match api.security.credential_editor.written_out(value) {
+        CredentialValue::Basic(basic) => json!({ "clientId": basic.client_id,
+            "userName": basic.username, "password": null, "authRules": basic.rules }),
+        CredentialValue::Scram(scram) => json!({ "userName": scram.username, "password": null,
+            "algorithm": scram.hash.name(), "authRules": scram.rules }),
+        CredentialValue::Certificate(certificate) => json!({ "certCnPattern": certificate.cn,
+            "certCnIsRegex": certificate.is_expression,
+            "authRulesMapping": BTreeMap::from_iter(certificate.rules) }),
     }
 }
 
@@ -224,7 +225,7 @@ fn audit_name(credential: &Credential) -> String {
 }
 
 /// Creates or changes a credential. If the password is omitted, it stays the same; an empty one
-/// removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
+/// with `hasPassword: false` removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
 /// its user name or algorithm changes. Changes to the credential's `name` or topic rules apply at
 /// once, and its clients stay connected. Any other change disconnects them.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials", tag = "credentials",

@@ -163,8 +163,15 @@ impl DatabaseTestClient {
         let filter = TopicFilter::new(topic).map_err(|error| format!("topic {error}"))?;
         let (client_id, username) = (self.client_id.as_str(), self.username.as_deref());
         let (common_name, topic) = (self.common_name.as_deref(), filter.plain());
-        let query =
-            AccessQuery { client_id, username, common_name, operation, topic, database: &[] };
+        let query = AccessQuery {
+            client_id,
+            username,
+            common_name,
+            address: None,
+            operation,
+            topic,
+            database: &[],
+        };
         answer.explain(&query).map(CheckReply::from)
     }
 }

@@ -65,6 +65,7 @@ struct DryRunResult {
     /// The secrets that differ from the stored ones: `/password`, or JSON pointers into an integration.
     changed_secrets: Vec<String>,
     /// For a schema: `files` and `messageTypes`. For an integration: `configuration` and `hidden`.
+    /// For a credential: `credentialsValue`.
     #[schema(value_type = Option<Object>)]
     saved: Option<Value>,
 }
@@ -131,7 +132,10 @@ impl DryRun<'_> {
             "tenants" => tenants::check_new(api, parse(&body)?).await.map(drop)?,
             "credentials" => {
                 let draft = credentials::draft(api, self.scope, &body)?;
-                let differs = api.security.credential_editor.dry_run(self.address, draft).await?;
+                let editor = &api.security.credential_editor;
+                let (value, differs) = editor.dry_run(self.address, draft).await?;
+                let value = credentials::value_json(api, &value).to_string();
+                result.saved = Some(json!({ "credentialsValue": value }));
                 result.changed_secrets.extend(differs.then(|| "/password".to_owned()));
             }
             "schemas" => {

@@ -31,6 +31,7 @@ mod credentials;
 mod database_test;
 mod decoding;
 mod delayed_messages;
+mod deleted_credentials;
 mod dropped_messages;
 mod dry_run;
 mod explain;

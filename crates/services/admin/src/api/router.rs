@@ -16,11 +16,11 @@ use super::{
     access_check, affected_clients, api_keys, audit_log, auth, authentication_providers, backup,
     blocked_clients, certificates, client_details, client_queue, client_subscriptions,
     client_trace, clients, credential_import, credentials, database_test, delayed_messages,
-    dropped_messages, dry_run, explain, filters, history, history_setting, integrations, license,
-    log_level, message_rules, message_search, message_series, messages, nodes, oidc, openapi,
-    overview, partitions, payload_schemas, problems, provider_configuration, retained, settings,
-    shares, slow_subscribers, slowed_publishers, storage, subscriptions, tbmq, tenant_usage,
-    tenants, topic_tree, topics,
+    deleted_credentials, dropped_messages, dry_run, explain, filters, history, history_setting,
+    integrations, license, log_level, message_rules, message_search, message_series, messages,
+    nodes, oidc, openapi, overview, partitions, payload_schemas, problems, provider_configuration,
+    retained, settings, shares, slow_subscribers, slowed_publishers, storage, subscriptions, tbmq,
+    tenant_usage, tenants, topic_tree, topics,
 };
 use crate::config::Dialect;
 use crate::http::error::ApiError;
@@ -96,6 +96,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(certificates::routes())
         .merge(credentials::routes())
         .merge(credential_import::routes())
+        .merge(deleted_credentials::routes())
         .merge(authentication_providers::routes())
         .merge(provider_configuration::routes())
         .merge(database_test::routes())

@@ -10,7 +10,7 @@ const NAMES_PER_REQUEST = 200;
 
 /**
  * The body of `POST /api/affected-clients`. With `atMost`, the change may spare some of these clients.
- * @typedef {{ credentials?: string[], authRules?: object, providers?: string[], block?: object,
+ * @typedef {{ credentials?: string[], providers?: string[], block?: object,
  *   anonymous?: boolean, tenant?: string, atMost?: boolean }} Selector
  */
 
@@ -38,7 +38,7 @@ export async function warningFor({ atMost, ...selector }) {
     const { clients, isComplete } = await countClients(selector);
     if (isComplete && !clients) return null;
     const text = selector.anonymous
-      ? `${count(clients, 'client is', 'clients are')} connected without a login, and may be refused at the next connection.`
+      ? `${count(clients, 'client is', 'clients are')} connected without a login, and may be disconnected.`
       : `This disconnects ${atMost ? 'up to ' : ''}${count(clients, 'client')}.`;
     return isComplete ? text : `${text} A node did not answer, so there may be more.`;
   } catch (error) {

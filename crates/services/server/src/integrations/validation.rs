@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use sluice_integrations::{
     ExclusiveResource, FieldError, Starts, Target, TargetRestrictions, form_loop, is_source,
-    keep_secrets, pin_partitioner,
+    keep_secrets, pin_partitioner, unreplaced_secrets,
 };
 use sluice_telemetry::clock;
 
@@ -73,6 +73,7 @@ pub(super) fn validate_among(
     }
     errors.extend(conflict(&draft, all));
     let mut configuration = draft.configuration;
+    errors.extend(unreplaced_secrets(&configuration));
     let previous = existing.as_ref().map(|existing| &existing.integration);
     if previous.is_some_and(|previous| is_source(&previous.r#type) != is_source(&draft.r#type)) {
         return Err(invalid("type", "cannot change to or from a source: create a new integration"));

@@ -56,9 +56,7 @@ impl<'a> Stage<'a> {
             { "action": "allow", "filter": "limited/#" },
         ] });
         operator.credential("limited", &json!({ "userName": "limited", "authRules": rules }));
-        let value = json!({ "userName": "app" });
-        let app = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
-        operator.post("/api/mqtt/client/credentials", &app).ok();
+        operator.application_user();
         // A node that has stored this one knows the earlier ones, too.
         Operator::login(home).credential("dev", &json!({ "userName": "dev" }));
         operator.credential("publisher", &json!({ "userName": "publisher" }));

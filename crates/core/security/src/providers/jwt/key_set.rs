@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use super::header::{EDDSA, RSA, decode_header};
+use crate::credentials::identity::KeyStatus;
 use crate::raw_value_key;
 
 /// Keys in a JSON Web Key Set. A set with more is ignored.
@@ -33,6 +34,8 @@ pub struct JwksKey {
     id: Option<String>,
     algorithms: Vec<Algorithm>,
     pub key: DecodingKey,
+    parameters: AlgorithmParameters,
+    pub(super) status: KeyStatus,
 }
 
 impl std::fmt::Debug for JwksKey {
@@ -70,7 +73,8 @@ impl JwksKey {
         };
         let algorithms: Vec<Algorithm> = supported.iter().filter(is_declared).copied().collect();
         let key = DecodingKey::from_jwk(jwk).ok().filter(|_| !algorithms.is_empty())?;
-        Some(Self { id: jwk.common.key_id.clone(), algorithms, key })
+        let (id, parameters) = (jwk.common.key_id.clone(), jwk.algorithm.clone());
+        Some(Self { id, algorithms, key, parameters, status: KeyStatus::default() })
     }
 }
 
@@ -197,7 +201,7 @@ impl KeySet {
         }
         if set.keys.is_empty() {
             // The issuer has revoked all keys. The error causes a warning and an early retry.
-            *self.keys.write() = Arc::default();
+            self.replace(Vec::new());
             return Err(
                 "the key set is empty, so all previously loaded keys are revoked".to_owned()
             );
@@ -206,8 +210,22 @@ impl KeySet {
         if keys.is_empty() {
             return Err("the key set contains no supported key".to_owned());
         }
-        *self.keys.write() = Arc::new(keys);
+        self.replace(keys);
         Ok(())
+    }
+
+    /// Ends the connections that rely on a key which is no longer in the set.
+    fn replace(&self, mut new_keys: Vec<JwksKey>) {
+        let mut keys = self.keys.write();
+        // If a key is listed twice, tokens rely on the first entry.
+        for old in keys.iter().rev() {
+            match new_keys.iter_mut().find(|it| it.id == old.id && it.parameters == old.parameters)
+            {
+                Some(new) => new.status = old.status.clone(),
+                None => old.status.withdraw(),
+            }
+        }
+        *keys = Arc::new(new_keys);
     }
 }
 

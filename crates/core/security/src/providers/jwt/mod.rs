@@ -30,7 +30,9 @@ use super::tenant_field::tenant_in;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::credentials::credential::ClientType;
 use crate::credentials::database_login::Login;
-use crate::credentials::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::credentials::identity::{
+    ConnectAttempt, Identity, KeyStatus, OWNER_CLIENT_ID, owner_of_user,
+};
 use crate::passwords::hashing::{Busy, Lane};
 use crate::rules::permissions::AuthRules;
 use header::{HMAC, decode_header};
@@ -289,7 +291,7 @@ impl TokenVerifier {
     fn verify(&self, set: &[JwksKey], token: &str, login: &Login) -> Result<Identity, String> {
         let (client_id, username) = (&*login.client_id, login.username.as_deref());
         let header = decode_header(token).map_err(|error| error.to_string())?;
-        let claims = self.verified_claims(set, token, &header)?;
+        let (claims, signing_key) = self.verified_claims(set, token, &header)?;
         let all_are = |names: &[String], value: Option<&str>| {
             let text = |name: &str| claims::find(&claims, name).and_then(Value::as_str);
             names.iter().all(|name| value.is_some() && text(name) == value)
@@ -342,6 +344,7 @@ impl TokenVerifier {
             cn: None,
             owner,
             expires_at_ms,
+            signing_key,
             database_login: None,
             tenant: self.config.tenant_claim.as_deref().map(tenant).transpose()?,
         })
@@ -355,16 +358,17 @@ impl TokenVerifier {
         set: &[JwksKey],
         token: &str,
         header: &Header,
-    ) -> Result<Map<String, Value>, String> {
+    ) -> Result<(Map<String, Value>, Option<KeyStatus>), String> {
         let configured =
             self.keys.iter().filter(|(algorithms, _)| algorithms.contains(&header.alg));
-        let configured = configured.map(|(_, key)| key);
-        let from_set = set.iter().filter(|key| key.matches(header)).map(|key| &key.key);
+        let configured = configured.map(|(_, key)| (key, None));
+        let from_set =
+            set.iter().filter(|key| key.matches(header)).map(|it| (&it.key, Some(&it.status)));
         let validation = self.validation(header.alg);
         let mut reason = None;
-        for key in configured.chain(from_set).take(MAX_KEYS_TRIED) {
+        for (key, status) in configured.chain(from_set).take(MAX_KEYS_TRIED) {
             match decode::<Map<String, Value>>(token, key, &validation) {
-                Ok(decoded) => return Ok(decoded.claims),
+                Ok(decoded) => return Ok((decoded.claims, status.cloned())),
                 // An earlier key may have verified the signature, and found an invalid claim.
                 Err(error) if reason.is_some() && *error.kind() == ErrorKind::InvalidSignature => {}
                 Err(error) => reason = Some(error.to_string()),

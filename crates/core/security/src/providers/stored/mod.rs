@@ -14,6 +14,7 @@ use tokio::sync::OnceCell;
 
 use super::context::LoginContext;
 use super::database::{self, Database};
+use super::witness::Check;
 use super::{AuthOutcome, Authenticator, Built, ConfiguredProvider, http, jwt};
 use crate::credentials::identity::ConnectAttempt;
 use crate::passwords::hashing::Busy;
@@ -52,6 +53,7 @@ pub struct StoredProvider {
 impl StoredProvider {
     /// Secrets that are null keep their value in `old`.
     pub(crate) fn new(mut configuration: Value, old: Option<&Self>) -> Result<Self, String> {
+        secrets::refuse_references(&configuration)?;
         if let Some(old) = old {
             secrets::keep(&mut configuration, &old.configuration)?;
         }
@@ -93,6 +95,13 @@ impl StoredProvider {
                 Configurable::Database => database::ENABLED,
             },
             authenticator: Arc::new(Lazy { kind, stored, only_public_addresses, built }),
+            configuration: match kind {
+                Configurable::Jwt | Configurable::Http => {
+                    Check::of((kind.name(), self.configuration.to_string()))
+                }
+                // Its rechecks apply a new configuration to connected clients.
+                Configurable::Database => Check::of(kind.name()),
+            },
             results: Authentications::of(kind.name()),
         }
     }

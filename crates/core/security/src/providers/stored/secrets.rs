@@ -1,6 +1,7 @@
 //! Hides the secrets in a provider's configuration, and keeps them when the rest is changed.
 
 use serde_json::Value;
+use sluice_settings::refuse_reference;
 
 /// JSON pointers to the objects that describe a service, and to their URLs.
 const SERVICES: [&str; 2] = ["", "/jwtVerifierConfiguration"];
@@ -58,6 +59,19 @@ pub(super) fn hide(mut configuration: Value) -> Value {
     configuration
 }
 
+/// Headers are exempt, because they can contain placeholders for the client's values.
+pub(super) fn refuse_references(configuration: &Value) -> Result<(), String> {
+    for pointer in pointers(configuration).iter().filter(|it| !it.contains("/headers/")) {
+        let secret = configuration.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        refuse_reference(secret).map_err(|why| format!("{} {why}", field(pointer)))?;
+    }
+    Ok(())
+}
+
+fn field(pointer: &str) -> String {
+    pointer[1..].replace('/', ".")
+}
+
 /// Replaces null with the old secret. Fails if that would send the secret to another URL, where it
 /// could be read.
 pub(super) fn keep(new: &mut Value, old: &Value) -> Result<(), String> {
@@ -67,7 +81,7 @@ pub(super) fn keep(new: &mut Value, old: &Value) -> Result<(), String> {
             && let Some(secret) = old.pointer(&pointer).filter(|secret| !secret.is_null())
         {
             if has_moved {
-                let field = pointer[1..].replace('/', ".");
+                let field = field(&pointer);
                 return Err(format!(
                     "{field} must be given again, because the address has changed"
                 ));

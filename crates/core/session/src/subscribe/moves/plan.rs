@@ -196,8 +196,15 @@ impl Planner<'_> {
     fn stored_access(&self, filter: &TopicFilter) -> Option<AccessDecision> {
         let (client_id, username, topic) = (self.global_id, self.client.username, filter.plain());
         let operation = Operation::Subscribe;
-        let query =
-            AccessQuery { client_id, username, common_name: None, operation, topic, database: &[] };
+        let query = AccessQuery {
+            client_id,
+            username,
+            common_name: None,
+            address: None,
+            operation,
+            topic,
+            database: &[],
+        };
         self.shared.security.explainer.explain_rules(&query).ok()
     }
 }

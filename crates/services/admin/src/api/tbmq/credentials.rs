@@ -1,6 +1,6 @@
 //! Translates credentials from and to the TBMQ dialect.
 //!
-//! A missing list of topic rules allows all topics in Sluice, but none in TBMQ. The keys of
+//! A credential without topic rules allows all topics in Sluice, but none in TBMQ. The keys of
 //! `authRulesMapping` are keywords in Sluice, but regular expressions in TBMQ.
 
 use serde_json::{Map, Value, json};
@@ -31,6 +31,12 @@ pub(crate) fn read_credential(body: &mut Value) -> Result<(), String> {
     // In Sluice, this would remove the password.
     if !body["id"].is_null() && value["password"] == "" {
         value["password"] = Value::Null;
+    }
+    // This is how TBMQ's format asks for a credential without a password.
+    let has_none = value.get("password").is_none_or(|it| it.is_null() || it == "");
+    let is_copy = body["additionalInfo"]["mqttBasicPasswordIsSet"] == true;
+    if has_none && !is_copy && body["hasPassword"].is_null() {
+        body["hasPassword"] = false.into();
     }
     body[VALUE] = if body[VALUE].is_string() { value.to_string().into() } else { value };
     Ok(())

@@ -12,13 +12,14 @@ import { accessDecision } from './database-test.js';
 import { providers } from './providers.js';
 
 export function access({ path, query }) {
-  const parts = { test, providers, blocked, refused, tls };
+  const parts = { test, providers, deleted, blocked, refused, tls };
   return [
     heading('Access control'),
     tabs('Access control', path, [
       [['access'], 'Credentials'],
       [['access', 'test'], 'Test access'],
       [['access', 'providers'], 'Authentication'],
+      [['access', 'deleted'], 'Deleted credentials'],
       [['access', 'blocked'], 'Blocked clients'],
       [['access', 'refused'], 'Refused connections'],
       [['access', 'tls'], 'TLS failures'],
@@ -39,6 +40,40 @@ async function check(form) {
   const query = { ...Object.fromEntries(form), address: form.get('address').trim() || undefined };
   return accessDecision(await request('POST', 'access-check', {}, query));
 }
+
+function deleted() {
+  const list = table({
+    path: 'deleted-credentials',
+    key: ({ id }) => id,
+    order: 'deletedTime',
+    filters: [['textSearch', 'Name or tenant']],
+    columns: [
+      { title: 'Name', sort: 'name', cell: ({ name }) => name ?? badge('muted', 'Not kept') },
+      { title: 'Tenant', cell: ({ tenant }) => tenant },
+      { title: 'Certificates', class: 'wide', cell: ({ certCnPattern }) => h('span.id', certCnPattern) },
+      { title: 'Deleted', sort: 'deletedTime', cell: ({ deletedTime }) => ago(deletedTime) },
+      canChange() && {
+        title: 'Actions', class: 'buttons', cell: (row) => button('Clear', () => clear(row, list.refresh)),
+      },
+    ],
+    empty: () => empty('No deleted credential is on record',
+      h('p', 'A record keeps the clients of a deleted credential from returning with more access.')),
+  });
+  return list;
+}
+
+/** @param {{ id: string, name: string | null }} record */
+const clear = ({ id, name }, onDone) => ask({
+  title: name ? `Clear the record of ${name}?` : 'Clear this record?',
+  content: h('p', 'Its clients can then connect like any client without a credential of its own, with that access.'),
+  submit: 'Clear',
+  danger: true,
+  async run() {
+    await request('DELETE', 'deleted-credentials', { id });
+    onDone();
+    return 'The record is cleared';
+  },
+});
 
 const BLOCK_TYPES = { CLIENT_ID: 'Client ID', USERNAME: 'User name', IP_ADDRESS: 'IP address' };
 

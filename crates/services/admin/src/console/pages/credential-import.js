@@ -27,7 +27,9 @@ export function importCredentials(onDone) {
         + '`pub_auth_rule_patterns` and `sub_auth_rule_patterns`.')),
       h('p', 'Credentials with existing names are updated. A large file takes a few minutes: keep this dialog open.'),
       h('label.check', h('input', { type: 'checkbox', name: 'strict' }),
-        'Strict: require a password, and deny publishing or subscribing if there are no rules for it'),
+        'Strict: deny all topics to credentials without rules'),
+      h('label.check', h('input', { type: 'checkbox', name: 'anyPassword' }),
+        'The file has no passwords: its new clients can connect with any password'),
       progress,
     ],
     submit: 'Import',
@@ -37,7 +39,9 @@ export function importCredentials(onDone) {
       const start = { file: split(lines, 1)[0].lines.join('\n'), checkOnly: true };
       const { header } = await request('POST', 'mqtt/client/credentials/bulk_import', {}, start);
       const parts = split(lines.slice(header.line), header.line + 1);
-      const options = { headerLine: lines[header.line - 1], strict: form.has('strict') };
+      const options = {
+        headerLine: lines[header.line - 1], strict: form.has('strict'), hasPassword: !form.has('anyPassword'),
+      };
       const send = ({ firstLine, lines: some }, checkOnly) => {
         const doing = checkOnly ? 'Checking' : 'Importing';
         render(progress, `${doing} line ${number(firstLine)} of ${number(lines.length)}`);

@@ -89,22 +89,16 @@ function topics(credential) {
   if (!rules && !publish && !subscribe) return 'all';
   const total = [rules, publish, subscribe].flatMap((list) => list ?? []).length;
   if (total === 1 && rules?.length) return [`${rules[0].action} `, h('span.id', rules[0].filter)];
-  if (total) return count(total, 'rule');
-  if (rules || (publish && subscribe)) return 'none';
-  return publish ? 'subscribe only' : 'publish only';
+  return total ? count(total, 'rule') : 'none';
 }
 
 /**
- * Without a list of rules, an operation is unrestricted unless it has a list of regular expressions. This is a
- * choice of its own, so that removing the last rule does not allow all topics.
+ * Only a credential that has never had rules can allow all topics without them.
  * @param {{authRules?: {rules?: object[], pubAuthRulePatterns?: string[], subAuthRulePatterns?: string[]}}} value
  */
-function accessWithoutRules({ authRules }) {
-  const open = Object.keys(PATTERN_LISTS).filter((list) => !authRules?.[list]).map((list) => PATTERN_LISTS[list]);
-  return open.length > 0 && h('label.check',
-    h('input', { type: 'checkbox', name: 'openWithoutRules', checked: !authRules?.rules }),
-    `Without rules, the client can ${open.join(' and ')} to all topics`);
-}
+const accessWithoutRules = ({ authRules }) => !Object.values(authRules ?? {}).some(Boolean) && h('label.check',
+  h('input', { type: 'checkbox', name: 'openWithoutRules', checked: true }),
+  'Without rules, the client can publish and subscribe to all topics');
 
 function edit(credential, onDone) {
   const value = credential ? valueOf(credential) : {};
@@ -157,12 +151,8 @@ function edit(credential, onDone) {
  */
 function disconnectedBy(credential, next) {
   const old = valueOf(credential);
-  const clients = { credentials: [credential.name], tenant: credential.tenant };
-  if (next.password || ['userName', 'clientId'].some((key) => (old[key] ?? '') !== (next[key] ?? ''))) {
-    return clients;
-  }
-  const hasPlaceholder = JSON.stringify(next.authRules ?? {}).includes('${');
-  return hasPlaceholder ? { ...clients, authRules: next.authRules } : null;
+  const hasOtherNames = ['userName', 'clientId'].some((key) => (old[key] ?? '') !== (next[key] ?? ''));
+  return next.password || hasOtherNames ? { credentials: [credential.name], tenant: credential.tenant } : null;
 }
 
 const ruleRow = ({ action: decision = 'allow', operation = 'all', filter = '' }) => h('div.rule',
@@ -180,7 +170,6 @@ function draft(form, credentialsType, value, credential) {
   const [actions, operations, filters] = ['action', 'operation', 'filter'].map((name) => form.getAll(name));
   const rules = filters.map((filter, index) => ({ action: actions[index], operation: operations[index], filter }));
   const authRules = rules.length || !form.has('openWithoutRules') ? { rules } : {};
-  // A list stays even if its last regular expression is removed, because a missing list can allow all topics.
   for (const list of Object.keys(PATTERN_LISTS)) {
     if (value.authRules?.[list]) authRules[list] = form.getAll(list);
   }
@@ -191,6 +180,7 @@ function draft(form, credentialsType, value, credential) {
     tenant: text('tenant'),
     clientType: credential?.clientType,
     credentialsType,
+    hasPassword: form.has('anyPassword') ? false : undefined,
     credentialsValue: {
       userName: text('userName'),
       clientId: text('clientId'),

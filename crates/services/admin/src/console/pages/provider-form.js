@@ -211,11 +211,12 @@ export async function configureProvider(type, title, onSaved) {
       stored.source === 'SETTINGS' && notice('warning', 'This replaces all settings of the provider, on all nodes.'),
       h('p', isDatabase
         ? 'Changes apply to new logins at once, and to connected clients at their next check.'
-        : 'Changes apply to new logins. Connected clients keep their permissions until you turn the provider off.'),
+        : 'After a change, the clients of this provider are disconnected, and log in again.'),
       h('div.fields', { onchange: showRelevant }, rows.map(({ box }) => box)),
       isDatabase && [h('div', button('Test the connection', test)), result],
     ],
     submit: 'Save',
+    affected: () => (isDatabase ? null : { providers: [type], atMost: true }),
     async run() {
       await request('POST', 'mqtt/auth/provider', {}, { type, configuration: entered() });
       onSaved();

@@ -89,6 +89,7 @@ const deleteConfiguration = (type, title, refresh) => ask({
   title: `Delete the configuration of “${title}”?`,
   content: h('p', prose(`Each node then uses its settings in \`security.mqtt.${type.toLowerCase()}\` again.`)),
   submit: 'Delete',
+  affected: () => (type === 'DATABASE' ? null : { providers: [type] }),
   danger: true,
   async run() {
     await request('DELETE', `mqtt/auth/provider/${type}`);

@@ -1,4 +1,4 @@
-//! Lets administrators disconnect clients and delete sessions.
+//! Disconnects clients and deletes sessions, on whichever node has them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::ClientId;
 use sluice_storage::{Epoch, is_integration};
 
+use super::transitions::Lifecycle;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
-use crate::lifecycle::transitions::Lifecycle;
 use crate::row::format::{SessionCommand, SessionRow};
 use crate::row::updates::command_row;
 use crate::state::registry::Registry;
