@@ -1114,8 +1114,8 @@ security:
       jwks-refresh-ms: "${SECURITY_MQTT_JWT_JWKS_REFRESH_MS:300000}"
       # [text, default empty] Required value of the `iss` claim. If empty, any value is accepted.
       issuer: "${SECURITY_MQTT_JWT_ISSUER:}"
-      # [text, default empty] Value that the `aud` claim must contain. If empty, any value is
-      # accepted.
+      # [text, default empty] Value that the `aud` claim must contain. If empty, a token with this
+      # claim is refused. `*` accepts any audience.
       audience: "${SECURITY_MQTT_JWT_AUDIENCE:}"
       # [text, default empty] Claim that must be equal to the client ID. If empty, the client ID is
       # not checked.
@@ -1130,15 +1130,14 @@ security:
       # If empty, or if the token has no such claim, the client is a DEVICE client.
       client-type-claim: "${SECURITY_MQTT_JWT_CLIENT_TYPE_CLAIM:}"
       # [text, default empty] Claim that contains a list of regular expressions for the topics to
-      # which the client can publish. If empty, or if the token has no such claim, the client can
-      # publish to all topics, unless `require-rules` is set. Name a nested claim with dots, as in
-      # `realm_access.roles`.
+      # which the client can publish. If this or `sub-rules-claim` is set, Sluice denies everything
+      # that the token does not allow. Name a nested claim with dots, as in `realm_access.roles`.
       pub-rules-claim: "${SECURITY_MQTT_JWT_PUB_RULES_CLAIM:}"
       # [text, default empty] Like `pub-rules-claim`, but for the topics to which the client can
       # subscribe.
       sub-rules-claim: "${SECURITY_MQTT_JWT_SUB_RULES_CLAIM:}"
-      # [true or false, default false] Deny publishing or subscribing if the token has no rules for
-      # it. Otherwise, all topics are allowed.
+      # [true or false, default false] Deny all topics if no claim for rules is configured.
+      # Otherwise, such a token allows all topics.
       require-rules: "${SECURITY_MQTT_JWT_REQUIRE_RULES:false}"
       # [text, default empty] Claim with topic rules in EMQX's format, usually `acl`. If this is
       # set, the claim `is_superuser` allows all topics, and `rules-after` and `no-match` replace
@@ -1194,22 +1193,23 @@ security:
       # [KB, 1 to 1024, default 64] Maximum response size. Sluice ignores larger responses, as if
       # the service had not answered.
       max-response-size-kb: "${SECURITY_MQTT_HTTP_MAX_RESPONSE_SIZE_KB:64}"
-      # [true or false, default false] Deny publishing or subscribing if the response has no rules
-      # for it. Otherwise, all topics are allowed.
+      # [true or false, default false] Deny all topics if the response has no `authRules`.
+      # Otherwise, such a response allows all topics.
       require-rules: "${SECURITY_MQTT_HTTP_REQUIRE_RULES:false}"
       # [text, default empty] Field of the response that names the client's tenant, such as
       # `client_attrs.tns`. If this is set, every response needs the field. In a request,
       # `$${tenant}` is the tenant that the client names.
       tenant-field: "${SECURITY_MQTT_HTTP_TENANT_FIELD:}"
-      # [sluice, emqx, go-auth-status, go-auth-text or go-auth-json, default sluice] With `emqx`,
-      # Sluice reads responses as EMQX does, and `headers` can contain placeholders
-      # (docs/migration-emqx.md). The last three are the response modes of mosquitto-go-auth. In all
-      # four, `rules-after` and `no-match` replace `require-rules`.
+      # [sluice, tbmq, emqx, go-auth-status, go-auth-text or go-auth-json, default sluice] `tbmq` is
+      # like `sluice`, but accepts a client if the response is empty. With `emqx`, Sluice reads
+      # responses as EMQX does, and `headers` can contain placeholders (docs/migration-emqx.md). The
+      # last three are the response modes of mosquitto-go-auth. In the last four, `rules-after` and
+      # `no-match` replace `require-rules`.
       dialect: "${SECURITY_MQTT_HTTP_DIALECT:sluice}"
-      # [a JSON list of rules, default empty] In the dialects of other brokers, topic rules in
+      # [a JSON list of rules, default empty] In the dialects of EMQX and go-auth, topic rules in
       # EMQX's format that follow any `acl` of a response.
       rules-after: "${SECURITY_MQTT_HTTP_RULES_AFTER:}"
-      # [deny or allow, default deny] In the dialects of other brokers, the decision for a topic
+      # [deny or allow, default deny] In the dialects of EMQX and go-auth, the decision for a topic
       # that no rule matches.
       no-match: "${SECURITY_MQTT_HTTP_NO_MATCH:deny}"
       # [ms, 0 to 86400000, default 30000] How long a decision is reused for the same client ID,
@@ -1300,7 +1300,7 @@ security:
       # that can use all topics.
       superuser-query: "${SECURITY_MQTT_DATABASE_SUPERUSER_QUERY:}"
       # [text, default empty] Query or Redis command that returns a client's topic rules. Without
-      # it, `go-auth` allows all topics.
+      # it and without other rules, `go-auth` allows all topics.
       rules-query: "${SECURITY_MQTT_DATABASE_RULES_QUERY:}"
       # [true or false, default true] Exempt superusers from topic rules.
       superusers: "${SECURITY_MQTT_DATABASE_SUPERUSERS:true}"

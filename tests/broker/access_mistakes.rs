@@ -208,11 +208,7 @@ fn a_mistake_in_a_token_never_widens_access() {
         json!({ "realm_access": { "roles": ["mine/x"] }, "example.com": { "topics": ["in/.*"] } });
     assert_works(connect(&valid));
     for claims in mistakes(&valid, &json!(7)) {
-        // Two mistakes can remove a claim without a trace, which is documented to allow all topics.
-        let has = |name| claims.to_string().contains(name);
-        if has("realm_access") && has("example.com") {
-            assert_eq!(excess_access(connect(&claims)), [""; 0], "{claims}");
-        }
+        assert_eq!(excess_access(connect(&claims)), [""; 0], "{claims}");
     }
     assert_eq!(excess_access(connect(&json!({ "data": [[valid]] }))), [""; 0]);
     assert!(connect(&json!({ "exp": null })).is_none());

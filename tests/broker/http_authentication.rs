@@ -25,6 +25,10 @@ fn url(service: &HttpService) -> String {
     format!("http://127.0.0.1:{}/auth", service.port())
 }
 
+fn success() -> (u16, String) {
+    (200, json!({ "result": "success" }).to_string())
+}
+
 /// The response of the service, which depends on the user name.
 fn respond(request: &HttpRequest) -> (u16, String) {
     let body: Value = serde_json::from_str(&request.body).unwrap();
@@ -64,7 +68,7 @@ fn an_http_service_authenticates_clients() {
     operator.credential("skipped", &json!({ "userName": "skipped", "password": "secret-pw" }));
     let mut client = Client::connect(&broker, &user("valid"));
     assert_eq!(client.publish("allowed/t", "m", 1), 0);
-    assert_eq!(client.publish("other/t", "m", 1), 0x87);
+    assert_eq!([client.publish("other/t", "m", 1), client.subscribe("#", 1)], [0x87; 2]);
     let request = service.requests().remove(0);
     assert_eq!(request.line, "POST /auth HTTP/1.1");
     assert_eq!(request.header("content-type"), Some("application/json"));
@@ -75,7 +79,7 @@ fn an_http_service_authenticates_clients() {
         "password": "secret-pw", "commonName": null, "ipAddress": "127.0.0.1" });
     assert_eq!(body, expected);
     Client::connect(&broker, &user("skipped")).disconnect();
-    Client::connect(&broker, &user("no-content")).disconnect();
+    refused(&broker, &user("no-content"), 0x86);
     refused(&broker, &user("not-found"), 0x86);
     refused(&broker, &user("unknown"), 0x86);
     refused(&broker, &user("valid").password("p"), 0x86);
@@ -88,14 +92,31 @@ fn an_http_service_authenticates_clients() {
     assert_eq!(session["authProvider"], "HTTP");
     let output = [broker.log(), broker.scrape()].join("\n");
     assert!(!output.contains("secret-pw") && !output.contains("service-secret"), "{output}");
-    let counted = r#"authentications_total{provider="HTTP",result="success"} 3"#;
+    let counted = r#"authentications_total{provider="HTTP",result="success"} 2"#;
     assert!(output.contains(counted), "{output}");
+}
+
+#[test]
+fn an_empty_response_accepts_a_client_only_in_a_dialect_that_defines_it() {
+    let service = HttpService::start(|_| (200, String::new()));
+    for (dialect, is_accepted) in [
+        ("sluice", false),
+        ("tbmq", true),
+        ("emqx", false),
+        ("go-auth-status", true),
+        ("go-auth-text", false),
+        ("go-auth-json", false),
+    ] {
+        let broker =
+            with_service(&url(&service)).env("SECURITY_MQTT_HTTP_DIALECT", dialect).start();
+        assert_eq!(can_connect(&broker, &user("u")), is_accepted, "{dialect}");
+    }
 }
 
 /// The broker rejects blocked clients without a request to the service.
 #[test]
 fn the_service_is_not_asked_about_blocked_clients() {
-    let service = HttpService::start(|_| (200, String::new()));
+    let service = HttpService::start(|_| success());
     let broker = with_service(&url(&service)).start();
     let block = json!({ "type": "USERNAME", "value": "blocked" });
     Operator::login(&broker).post("/api/blockedClient", &block).ok();
@@ -111,7 +132,7 @@ fn the_service_is_not_asked_about_blocked_clients() {
 fn placeholders_are_replaced_and_responses_cached() {
     let service = HttpService::start(|request| match request.line.contains("rejected") {
         true => (200, json!({ "result": "failure" }).to_string()),
-        false => (200, String::new()),
+        false => success(),
     });
     // In a setting, `$${` stands for a literal `${`.
     let broker = with_service(&(url(&service) + "/$${username}?id=$${clientId}"))
@@ -174,7 +195,7 @@ fn a_slow_service_does_not_delay_other_clients() {
                 std::thread::sleep(Duration::from_millis(5));
             }
             parallel.fetch_sub(1, Ordering::SeqCst);
-            (204, String::new())
+            success()
         }
     };
     let service = HttpService::start(slow);

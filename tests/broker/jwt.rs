@@ -15,7 +15,38 @@ use sluice_harness::certificate_authority::Authority;
 use sluice_harness::http_service::HttpService;
 use sluice_harness::support::{Broker, Client, Connect, Packet, Start};
 
+use crate::access_mistakes::{excess_access, token, try_connect, with_tokens};
 use crate::authentication::{now_ms, refused};
+
+#[test]
+fn one_claim_for_rules_denies_all_that_the_token_leaves_out() {
+    for unset in ["PUB", "SUB"] {
+        let setting = format!("SECURITY_MQTT_JWT_{unset}_RULES_CLAIM");
+        let broker = with_tokens(Start::new()).env(&setting, "").start();
+        let both = json!({ "realm_access": { "roles": ["a"] }, "example.com.topics": ["a"] });
+        for claims in [json!({}), both] {
+            let client = try_connect(&broker, "c", "u", &token(&claims)).expect("it is valid");
+            assert_eq!(excess_access(Some(client)), [""; 0], "{unset} {claims}");
+        }
+    }
+}
+
+#[test]
+fn a_token_for_another_audience_is_refused() {
+    let audiences = [Value::Null, json!("mqtt"), json!(["menu", "mqtt"]), json!("menu"), json!(7)];
+    for (audience, accepted) in [
+        ("", [true, false, false, false, false]),
+        ("mqtt", [false, true, true, false, false]),
+        ("*", [true; 5]),
+    ] {
+        let broker = with_tokens(Start::new()).env("SECURITY_MQTT_JWT_AUDIENCE", audience).start();
+        let is_accepted = |aud: &Value| {
+            let claims = if aud.is_null() { json!({}) } else { json!({ "aud": aud }) };
+            try_connect(&broker, "c", "u", &token(&claims)).is_some()
+        };
+        assert_eq!(audiences.each_ref().map(is_accepted), accepted, "{audience:?}");
+    }
+}
 
 /// Issues tokens with its own key.
 struct Issuer {

@@ -36,6 +36,9 @@ pub(super) fn with_sql(site: &Site) {
     check(site, &queries);
     site.configure(&[&queries, &json!({ "rulesQuery": null })]);
     site.check_access("lamp", "l2", &["publish 1 x", "subscribe 1 #"], &[]);
+    let fixed = json!([{ "permission": "allow", "action": "publish", "topic": "x" }]);
+    site.configure(&[&queries, &json!({ "rulesQuery": null, "rulesAfter": fixed })]);
+    site.check_access("lamp", "l4", &["publish 1 x"], &["publish 1 y", "subscribe 1 #"]);
     if site.database.kind() == Kind::Postgresql {
         // The plugin insists on both parameters, so a query that needs no access level does this.
         let query = "SELECT name || '/#' FROM account WHERE name = $1 AND $2 = $2";

@@ -45,6 +45,20 @@ fn http_provider(service: &HttpService) -> Value {
 }
 
 #[test]
+fn a_jwt_provider_accepts_other_audiences_only_on_request() {
+    let mut broker = operator::setup().start();
+    let connect = with_claims("c", SECRET, &json!({ "sub": "c", "site": 7, "aud": "menu" }));
+    let for_all = changed(&jwt_provider(SECRET), "/authClaims/aud", json!("*"));
+    for (provider, code) in [(jwt_provider(SECRET), 0x86), (for_all, 0)] {
+        Operator::login(&broker).post(PROVIDER, &provider).ok();
+        broker.restart();
+        assert_eq!(answer(&broker, &connect), code);
+        let shown = Operator::login(&broker).get(JWT).ok();
+        assert_eq!(shown["configuration"]["authClaims"], provider["configuration"]["authClaims"]);
+    }
+}
+
+#[test]
 fn a_jwt_provider_applies_at_once_and_survives_a_crash_and_a_restore() {
     let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);

@@ -14,7 +14,6 @@ pub(crate) mod fixed_rules;
 mod fixed_token;
 pub(crate) mod http;
 pub(crate) mod jwt;
-mod missing_rules;
 mod nested_fields;
 pub(crate) mod selection;
 pub(crate) mod stored;

@@ -107,7 +107,7 @@ impl ProviderSelection {
         let mut state = self.state.write();
         match (kind, value) {
             (Some(kind), Some(value)) => {
-                let stored: StoredProvider = decode(value, "authentication provider")?;
+                let stored = StoredProvider::decode(value)?;
                 let provider = stored.provider(kind, self.only_public_addresses);
                 state.stored.insert(kind, (stored, provider));
                 tracing::info!(
@@ -285,5 +285,5 @@ fn missing_database(name: &str) -> Option<ConfiguredProvider> {
 
 pub(crate) fn configuration_row(kind: Configurable, stored: Option<&StoredProvider>) -> Row {
     let key = format!("{CONFIGURATION_ROW_PREFIX}{}", kind.name()).into();
-    Row { table: Table::Settings, key, value: stored.map(encode) }
+    Row { table: Table::Settings, key, value: stored.map(StoredProvider::encode) }
 }

@@ -32,6 +32,8 @@ pub(super) struct GoAuth {
     driver: Driver,
     /// What the topics in the answer to each rules query mean.
     lists: Vec<TopicList>,
+    /// Whether the configuration has rules of its own.
+    has_fixed_rules: bool,
 }
 
 struct TopicList {
@@ -46,7 +48,8 @@ impl GoAuth {
         config: &Config,
         driver: Driver,
     ) -> Result<(Box<dyn Convention>, Queries), String> {
-        let mut convention = Self { driver, lists: Vec::new() };
+        let has_fixed_rules = !config.rules_before.is_empty() || !config.rules_after.is_empty();
+        let mut convention = Self { driver, lists: Vec::new(), has_fixed_rules };
         let queries = match driver {
             Driver::Redis => config.refuse_queries().map(|()| convention.redis_queries())?,
             Driver::Postgresql | Driver::Mysql => convention.sql_queries(config)?,
@@ -105,8 +108,9 @@ impl Convention for GoAuth {
         answers: &[&Rows],
         list: &mut RuleList<'_>,
     ) -> Result<(), String> {
-        // Without a query, the plugin allows everything. Its `#` also matches topics with `$`.
-        let mut unlimited = if answers.is_empty() { READ | WRITE | SUBSCRIBE } else { 0 };
+        // Without any rules, the plugin allows everything. Its `#` also matches topics with `$`.
+        let has_no_rules = answers.is_empty() && !self.has_fixed_rules;
+        let mut unlimited = if has_no_rules { READ | WRITE | SUBSCRIBE } else { 0 };
         for (rows, TopicList { access, placeholders, origin }) in answers.iter().zip(&self.lists) {
             check_one_column(rows, "rules")?;
             let source = origin.1.replace(USER, list.login.username.as_deref().unwrap_or_default());

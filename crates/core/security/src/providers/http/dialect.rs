@@ -1,7 +1,7 @@
 //! The brokers and plugins for which an HTTP service can be written.
 
 use serde::Deserialize;
-use sluice_outbound::HttpResponse;
+use sluice_outbound::{HttpResponse, Redirects};
 
 use crate::rules::definition::Object;
 
@@ -9,18 +9,35 @@ use crate::rules::definition::Object;
 pub(crate) enum Dialect {
     #[default]
     Sluice,
+    /// Like [`Self::Sluice`], but an empty response accepts the client.
+    Tbmq,
     Emqx,
     GoAuth(ResponseMode),
 }
 
 impl Dialect {
-    pub(crate) const CHOICES: [(&str, Self); 5] = [
+    /// The [native](Self::is_native) ones come first.
+    pub(crate) const CHOICES: [(&str, Self); 6] = [
         ("sluice", Self::Sluice),
+        ("tbmq", Self::Tbmq),
         ("emqx", Self::Emqx),
         ("go-auth-status", Self::GoAuth(ResponseMode::Status)),
         ("go-auth-text", Self::GoAuth(ResponseMode::Text)),
         ("go-auth-json", Self::GoAuth(ResponseMode::Json)),
     ];
+
+    /// Whether responses contain rules in Sluice's own format.
+    pub(crate) fn is_native(self) -> bool {
+        matches!(self, Self::Sluice | Self::Tbmq)
+    }
+
+    /// Only go-auth follows redirects. The body can contain a password.
+    pub(crate) fn redirects(self) -> Redirects {
+        match self {
+            Self::GoAuth(_) => Redirects::SameOrigin,
+            Self::Sluice | Self::Tbmq | Self::Emqx => Redirects::Never,
+        }
+    }
 }
 
 /// The option `http_response_mode` of mosquitto-go-auth.
@@ -39,9 +56,18 @@ struct JsonBody {
 }
 
 impl ResponseMode {
+    /// Fails if the response is not a decision. Services deny with any of the statuses 4xx.
     pub(crate) fn accepts(self, response: &HttpResponse) -> Result<bool, String> {
-        if !(200..300).contains(&response.status) {
-            return Ok(false);
+        match response.status {
+            200..300 => {}
+            400..500 => return Ok(false),
+            status => return Err(format!("the service responded with status {status}")),
+        }
+        // A proxy's page for maintenance or for a login. `Content-Type` does not tell, because
+        // frameworks such as Flask call every text HTML.
+        let body = response.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&response.body);
+        if body.trim_ascii_start().starts_with(b"<") {
+            return Err("the response is a web page".into());
         }
         match self {
             Self::Status => Ok(true),

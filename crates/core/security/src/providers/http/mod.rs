@@ -23,7 +23,7 @@ use sha2::Sha256;
 use sluice_limits as limits;
 use sluice_limits::KB;
 use sluice_outbound::{
-    HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, Redirects, RequestError,
+    HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, RequestError,
 };
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
@@ -34,7 +34,6 @@ use tokio::time::{Instant, timeout_at};
 use super::context::LoginContext;
 use super::database::login_of;
 use super::fixed_rules::FixedRules;
-use super::missing_rules::MissingRules;
 use super::tenant_turns::TenantTurns;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::credentials::credential::{ClientType, random};
@@ -72,8 +71,6 @@ inventory::submit!(Provider {
 });
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
-static MISSING_RULES: MissingRules =
-    MissingRules { setting: "security.mqtt.http.require-rules", log: Throttle::per_minute() };
 
 /// Settings of the service.
 #[derive(Default)]
@@ -88,7 +85,6 @@ struct HttpConfig {
     max_parallel: usize,
     /// How long a success or a rejection is cached for the same client with the same credentials.
     cache_ttl: Duration,
-    require_rules: bool,
     defaults: Defaults,
     dialect: Dialect,
     fixed_rules: FixedRules,
@@ -122,12 +118,16 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
     let keys = ["security.mqtt.http.dialect", "security.mqtt.http.rules-after"];
     let dialect = r.choice(keys[0], &Dialect::CHOICES);
     let fixed_rules = FixedRules::read(r, "security.mqtt.http");
-    if dialect == Dialect::Sluice && !fixed_rules.is_empty() {
+    if dialect.is_native() && !fixed_rules.is_empty() {
         r.report_error(&keys, "these rules need the dialect emqx, or one for go-auth");
+    }
+    let mut defaults = Defaults::default();
+    if r.flag("security.mqtt.http.require-rules") {
+        defaults.rules.deny_by_default();
     }
     HttpConfig {
         method: read_method(r, "security.mqtt.http.method"),
-        defaults: Defaults::default(),
+        defaults,
         dialect,
         fixed_rules,
         tenant_field: r.text("security.mqtt.http.tenant-field").map(str::to_owned),
@@ -135,7 +135,6 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
         content_type: text(r, "security.mqtt.http.content-type"),
         max_parallel,
         cache_ttl: r.millis("security.mqtt.http.cache-ttl-ms", 0..=86_400_000),
-        require_rules: r.flag(MISSING_RULES.setting),
         service: HttpClientConfig {
             url: text(r, "security.mqtt.http.url"),
             basic: username.map(|username| (username.to_owned(), password.to_owned())),
@@ -149,8 +148,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
             max_response_bytes: response_kb * KB,
             skips_long_bodies: false,
             max_idle: max_parallel,
-            // Any page that answers with an empty body would accept the client.
-            redirects: Redirects::Never,
+            redirects: dialect.redirects(),
         },
     }
 }
@@ -162,7 +160,6 @@ struct HttpAuthenticator {
     dialect: Dialect,
     fixed_rules: FixedRules,
     tenant_field: Option<String>,
-    require_rules: bool,
     /// One permit for each simultaneous request.
     permits: Semaphore,
     turns: TenantTurns,
@@ -252,7 +249,6 @@ impl HttpAuthenticator {
             dialect: config.dialect,
             fixed_rules: config.fixed_rules.clone(),
             tenant_field: config.tenant_field.clone(),
-            require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
             turns: TenantTurns::new(config.max_parallel.min(HTTP_AUTH_WAITING_CLIENTS / 4)),
             waiting: Mutex::default(),
@@ -294,7 +290,7 @@ impl HttpAuthenticator {
                 if let Some(path) = &self.tenant_field {
                     decision = decision.with_tenant(path, || match self.dialect {
                         Dialect::Emqx => emqx::parse(&response),
-                        Dialect::Sluice | Dialect::GoAuth(_) => {
+                        Dialect::Sluice | Dialect::Tbmq | Dialect::GoAuth(_) => {
                             serde_json::from_slice(&response.body).ok()
                         }
                     });
@@ -313,13 +309,7 @@ impl HttpAuthenticator {
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Decision, String> {
         Ok(match self.dialect {
-            Dialect::Sluice => {
-                let mut decision = decision(response, &self.defaults);
-                if let Decision::Success { rules, .. } = &mut decision {
-                    MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
-                }
-                decision
-            }
+            Dialect::Sluice | Dialect::Tbmq => decision(response, self.dialect, &self.defaults),
             Dialect::Emqx => emqx::decision(response, &self.fixed_rules, &login_of(attempt)),
             Dialect::GoAuth(mode) if mode.accepts(response)? => Decision::Success {
                 client_type: ClientType::Device,

@@ -88,11 +88,8 @@ impl RequestTemplate {
         if parse(host)?.has_placeholders() {
             return Err("the URL may only contain placeholders after the host".into());
         }
-        let url_escaping = if config.dialect == Dialect::Sluice {
-            Escaping::PercentEncoded
-        } else {
-            Escaping::Form
-        };
+        let url_escaping =
+            if config.dialect.is_native() { Escaping::PercentEncoded } else { Escaping::Form };
         let mut headers = Vec::new();
         for (name, value) in config.headers.iter().filter(|_| config.dialect == Dialect::Emqx) {
             let name = name.parse().map_err(|_| "invalid header name")?;

@@ -6,6 +6,7 @@ use sluice_outbound::HttpResponse;
 use sluice_settings::leading_name;
 use sluice_telemetry::clock;
 
+use super::dialect::Dialect;
 use crate::credentials::credential::ClientType;
 use crate::providers::jwt::claims;
 use crate::providers::nested_fields::nested_fields;
@@ -83,14 +84,17 @@ pub(crate) fn check_available(response: HttpResponse) -> Result<HttpResponse, St
     }
 }
 
-/// Interprets a response as TBMQ does: a status other than 2xx leaves the decision to the next
-/// provider, and an empty body accepts the client. In addition, Sluice rejects the client if the
-/// body is invalid.
-pub(super) fn decision(response: &HttpResponse, defaults: &Defaults) -> Decision {
+/// Interprets a response in TBMQ's format. A status other than 2xx leaves the decision to the next
+/// provider. Unlike TBMQ, Sluice rejects the client if the body is invalid.
+pub(super) fn decision(response: &HttpResponse, dialect: Dialect, defaults: &Defaults) -> Decision {
     if !(200..300).contains(&response.status) {
         return Decision::Skipped(format!("the service responded with status {}", response.status));
     }
     if response.body.is_empty() {
+        if dialect != Dialect::Tbmq {
+            let reason = "the service sent an empty response, which needs the dialect tbmq";
+            return Decision::Failure(reason.into());
+        }
         let Defaults { client_type, rules } = defaults.clone();
         return Decision::Success { client_type, rules, expires_at_ms: None, tenant: None };
     }
@@ -116,7 +120,8 @@ impl ResponseBody {
     fn success(self, defaults: &Defaults) -> Result<Decision, String> {
         let rules = self.auth_rules.not_null("authRules")?;
         let rules = rules.map(|rules| rules.into_service_rules("authRules"));
-        let rules = rules.transpose()?;
+        let mut rules = rules.transpose()?;
+        rules.iter_mut().for_each(AuthRules::deny_by_default);
         if let Some(reason) = rules.as_ref().and_then(AuthRules::invalid_reason) {
             return Err(format!("invalid rules: {reason}"));
         }

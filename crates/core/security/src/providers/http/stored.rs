@@ -62,10 +62,9 @@ pub(crate) fn from_json(json: &str, only_public_addresses: bool) -> Built {
         method,
         body: Some(stored.request_body),
         max_parallel: parallel as usize,
-        // Like TBMQ, ask at each login, and deny an operation that the service's rules omit.
+        // Like TBMQ, ask at each login.
         cache_ttl: Duration::ZERO,
-        require_rules: true,
-        dialect: Dialect::Sluice,
+        dialect: Dialect::Tbmq,
         fixed_rules: FixedRules::default(),
         tenant_field: fields::not_empty(stored.tenant_field),
         defaults: Defaults {

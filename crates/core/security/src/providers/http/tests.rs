@@ -16,6 +16,7 @@ fn decide(status: u16, body: &str) -> Decision {
             body: Bytes::copy_from_slice(body.as_bytes()),
             ..HttpResponse::default()
         },
+        Dialect::Tbmq,
         &Defaults::default(),
     )
 }

@@ -33,7 +33,7 @@ fn parents<'a, 'p>(
         .filter_map(|(dot, _)| Some((claims.get(&path[..dot])?, &path[dot + 1..])))
 }
 
-/// Reads a list of regular expressions. `None`: the token does not restrict the operation.
+/// Reads a list of regular expressions. `None`: the token has no rules for the operation.
 pub(super) fn rules(claims: &Claims, path: &str) -> Result<Option<Vec<String>>, String> {
     if let Some(value) = find(claims, path) {
         let texts =
@@ -41,7 +41,7 @@ pub(super) fn rules(claims: &Claims, path: &str) -> Result<Option<Vec<String>>, 
         let texts = value.as_array().and_then(texts);
         return texts.map(Some).ok_or_else(|| format!("the claim {path} is not a list of strings"));
     }
-    // An empty list allows nothing.
+    // Unlike `None`, an empty list does not get the provider's default rules.
     Ok(has_trace(claims, path).then(Vec::new))
 }
 

@@ -20,12 +20,11 @@ use sluice_limits::KB;
 use sluice_outbound::{HttpClientConfig, OutboundTlsConfig, Pem, Redirects};
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
-use sluice_telemetry::{Throttle, clock};
+use sluice_telemetry::clock;
 
 use super::context::LoginContext;
 use super::database::login_of;
 use super::fixed_rules::FixedRules;
-use super::missing_rules::MissingRules;
 use super::tenant_field::tenant_in;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::credentials::credential::ClientType;
@@ -53,8 +52,8 @@ inventory::submit!(Provider {
     create,
 });
 
-static MISSING_RULES: MissingRules =
-    MissingRules { setting: "security.mqtt.jwt.require-rules", log: Throttle::per_minute() };
+/// In place of an audience, this accepts tokens for all of them.
+pub(super) const ANY_AUDIENCE: &str = "*";
 
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_KEY_SET_BYTES: usize = 256 * KB;
@@ -94,17 +93,29 @@ struct JwtConfig {
     subscribe_claim: Option<Arc<str>>,
     /// For an operation for which the token has no rules.
     default_rules: AuthRules,
+    /// Denies all topics even though no claim for rules is configured.
     require_rules: bool,
     /// The claim with rules in EMQX's format. If it is set, `fixed_rules` follow those.
     acl_claim: Option<String>,
     fixed_rules: FixedRules,
 }
 
+impl JwtConfig {
+    /// Whether it says which values of the claim `aud` are valid.
+    fn names_audience(&self) -> bool {
+        let mut compared = self.client_id_claims.iter().chain(&self.username_claims);
+        self.audience.is_some() || compared.any(|name| name == "aud")
+    }
+
+    fn has_rule_claims(&self) -> bool {
+        self.publish_claim.is_some() || self.subscribe_claim.is_some()
+    }
+}
+
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let config = read_config(r);
-    let has_own_claims = config.publish_claim.is_some() || config.subscribe_claim.is_some();
     match config.acl_claim {
-        Some(_) if has_own_claims => {
+        Some(_) if config.has_rule_claims() => {
             r.report_error(&[ACL_CLAIM], "remove pub-rules-claim and sub-rules-claim");
         }
         None if !config.fixed_rules.is_empty() => {
@@ -145,7 +156,7 @@ fn read_config(r: &mut Reader<'_>) -> JwtConfig {
         tenant_claim: r.text("security.mqtt.jwt.tenant-claim").map(String::from),
         publish_claim: r.text("security.mqtt.jwt.pub-rules-claim").map(Arc::from),
         subscribe_claim: r.text("security.mqtt.jwt.sub-rules-claim").map(Arc::from),
-        require_rules: r.flag(MISSING_RULES.setting),
+        require_rules: r.flag("security.mqtt.jwt.require-rules"),
         acl_claim: r.text(ACL_CLAIM).map(String::from),
         fixed_rules: FixedRules::read(r, "security.mqtt.jwt"),
         ..JwtConfig::default()
@@ -307,6 +318,10 @@ impl TokenVerifier {
                 return Err(format!("the claim {name} is missing or has another value"));
             }
         }
+        if claims.get("aud").is_some_and(|aud| !aud.is_null()) && !self.config.names_audience() {
+            // RFC 7519, section 4.1.3.
+            return Err("the token names an audience, but the provider has none".into());
+        }
         for name in ["exp", "nbf"] {
             if claims.get(name).is_some_and(|time| !time.is_number()) {
                 return Err(format!("the claim {name} is not a number"));
@@ -386,7 +401,7 @@ impl TokenVerifier {
             validation.set_issuer(&[issuer]);
             validation.required_spec_claims.insert("iss".to_owned());
         }
-        match &self.config.audience {
+        match self.config.audience.as_deref().filter(|audience| *audience != ANY_AUDIENCE) {
             Some(audience) => {
                 validation.set_audience(&[audience]);
                 validation.required_spec_claims.insert("aud".to_owned());
@@ -425,7 +440,9 @@ impl TokenVerifier {
         }
         rules.publish = rules.publish.or_else(|| self.config.default_rules.publish.clone());
         rules.subscribe = rules.subscribe.or_else(|| self.config.default_rules.subscribe.clone());
-        MISSING_RULES.deny_or_log(&mut rules, self.config.require_rules, &login.client_id);
+        if self.config.require_rules || self.config.has_rule_claims() {
+            rules.deny_by_default();
+        }
         Ok(rules)
     }
 }
@@ -502,7 +519,7 @@ mod tests {
         let identity = verify(&good).expect("the token is valid");
         assert_eq!(identity.client_type, ClientType::Application);
         assert_eq!(identity.rules.publish, Some(vec!["a/.*".to_owned()]));
-        assert_eq!(identity.rules.subscribe, None);
+        assert!(!identity.rules.allows_all(crate::Operation::Subscribe));
         assert_eq!(identity.expires_at_ms, Some(exp as u64 * 1000));
         let changes = [
             ("sub", json!("d")),

@@ -1,13 +1,14 @@
 //! Providers that an administrator configures while the broker runs, in the JSON format of TBMQ.
 //! Such a configuration replaces the provider's settings as a whole, and can name no file.
 
+mod row;
 mod secrets;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
 use serde_json::Value;
-use sluice_storage::BoxFuture;
+use sluice_storage::{BoxFuture, StorageError};
 use sluice_telemetry::clock;
 use sluice_telemetry::metrics::Authentications;
 use tokio::sync::OnceCell;
@@ -44,7 +45,7 @@ impl Configurable {
 }
 
 /// The configuration of a provider, as it is stored.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone)]
 pub struct StoredProvider {
     created_ms: u64,
     configuration: Value,
@@ -58,6 +59,15 @@ impl StoredProvider {
             secrets::keep(&mut configuration, &old.configuration)?;
         }
         Ok(Self { created_ms: old.map_or_else(clock::wall_ms, Self::created_ms), configuration })
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, StorageError> {
+        let (created_ms, configuration) = row::decode(value)?;
+        Ok(Self { created_ms, configuration })
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        row::encode(self.created_ms, self.configuration.clone())
     }
 
     pub fn created_ms(&self) -> u64 {
