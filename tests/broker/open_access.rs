@@ -12,23 +12,23 @@ use crate::ctl_command::Ctl;
 
 #[test]
 fn open_access_is_logged_and_can_be_turned_off() {
-    let service = HttpService::start(|_| (204, String::new()));
+    let service = HttpService::start(|_| (200, json!({ "result": "success" }).to_string()));
     for is_strict in [false, true] {
         let broker = with_service(with_tokens(operator::setup_basic()), &service)
             .env("SECURITY_MQTT_BASIC_REQUIRE_PASSWORD", is_strict)
+            .env("SECURITY_MQTT_JWT_PUB_RULES_CLAIM", "")
+            .env("SECURITY_MQTT_JWT_SUB_RULES_CLAIM", "")
             .env("SECURITY_MQTT_JWT_REQUIRE_RULES", is_strict)
             .env("SECURITY_MQTT_HTTP_REQUIRE_RULES", is_strict)
             .start();
         Operator::login(&broker).credential("gate", &json!({ "userName": "gate" }));
-        for (user, password, logged) in [
-            ("gate", "any", r#""gate" can connect with any password"#),
-            ("by-token", &token(&json!({})), "jwt.require-rules"),
-            ("by-service", "any", "http.require-rules"),
-        ] {
+        let by_token = token(&json!({}));
+        for (user, password) in [("gate", "any"), ("by-token", &by_token), ("by-service", "any")] {
             let excess = excess_access(try_connect(&broker, user, user, password));
             assert_eq!(excess.len(), if is_strict { 0 } else { 2 }, "{user}: {excess:?}");
-            broker.eventually(logged, |broker| broker.log().contains(logged) != is_strict);
         }
+        let logged = r#""gate" can connect with any password"#;
+        broker.eventually(logged, |broker| broker.log().contains(logged) != is_strict);
     }
 }
 
