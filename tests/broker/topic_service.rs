@@ -15,12 +15,15 @@ use sluice_harness::scenarios::message_rules::{rewrite, set};
 use sluice_harness::scenarios::replay::cases;
 use sluice_harness::scenarios::rewrite_moves::{await_filters, change, rename};
 use sluice_harness::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
+use sluice_harness::tokens::answer;
 
+const LOGINS: &str = r#"authentications_total{provider="HTTP",result="success"}"#;
 const PREFIX: &str = "SECURITY_MQTT_TOPIC_SERVICE_";
 
 /// Denies the topics that contain `no`, and ignores those that contain `maybe`.
 struct Service {
     http: HttpService,
+    dialect: &'static str,
     state: Arc<State>,
 }
 
@@ -35,6 +38,10 @@ struct State {
 
 impl Service {
     fn start() -> Self {
+        Self::start_as("emqx")
+    }
+
+    fn start_as(dialect: &'static str) -> Self {
         let state = Arc::new(State::default());
         let shared = Arc::clone(&state);
         let http = HttpService::start(move |request| {
@@ -51,9 +58,15 @@ impl Service {
                 _ if topic.contains("maybe") => "ignore",
                 _ => "allow",
             };
-            (200, json!({ "result": result }).to_string())
+            let is_allowed = result == "allow";
+            match dialect {
+                "go-auth-status" => (if is_allowed { 200 } else { 404 }, String::new()),
+                "go-auth-text" => (200, if is_allowed { "ok" } else { "no" }.into()),
+                "go-auth-json" => (200, json!({ "ok": is_allowed }).to_string()),
+                _ => (200, json!({ "result": result }).to_string()),
+            }
         });
-        Self { http, state }
+        Self { http, dialect, state }
     }
 
     /// A broker without a cache, which accepts anonymous clients.
@@ -61,10 +74,10 @@ impl Service {
         operator::setup_basic()
             .env("SECURITY_ALLOW_ANONYMOUS", true)
             .env(&format!("{PREFIX}URL"), format!("http://127.0.0.1:{}/acl", self.http.port()))
+            .env(&format!("{PREFIX}DIALECT"), self.dialect)
             .env(&format!("{PREFIX}CACHE_TTL_MS"), 0)
             .env(&format!("{PREFIX}READ_TIMEOUT_MS"), 60_000)
             .allow_log("anonymous")
-            .allow_log("open access")
             .allow_log("the Will topic")
             .allow_log("topic service failed")
             .allow_log("problem found")
@@ -79,6 +92,11 @@ impl Service {
 fn user(admin: &Operator, name: &str, rules: &Value) -> Connect {
     admin.credential(name, &json!({ "userName": name, "authRules": { "rules": rules } }));
     Connect::v5(name).user(name)
+}
+
+/// go-auth needs a user name.
+fn named(id: &str) -> Connect {
+    Connect::v5(id).user("user")
 }
 
 /// A client about which the service is never asked.
@@ -241,6 +259,150 @@ fn a_service_that_is_away_allows_nothing_and_loses_nothing() {
     broker.eventually("the end of the problem", |_| !is_reported());
     drop(service);
     assert_eq!(client.publish("t/refused", "m", 1), 0x80);
+}
+
+#[test]
+fn a_confused_proxy_deletes_no_queue() {
+    for dialect in ["emqx", "go-auth-status", "go-auth-text", "go-auth-json"] {
+        let service = Service::start_as(dialect);
+        let broker = service.broker().start();
+        let admin = Operator::login(&broker);
+        let mut root = root(&broker, &admin);
+        let session = user(&admin, "session", &json!([])).persistent();
+        let mut client = Client::connect(&broker, &session);
+        assert_eq!(client.subscribe("t/#", 1), 1);
+        for status in [404, 403, 401, 302, 200] {
+            client.disconnect();
+            let topics = [1, 2, 3].map(|number| format!("t/{status}/{number}"));
+            topics.iter().for_each(|topic| assert_eq!(root.publish(topic, "m", 1), 0));
+            *service.state.away_with.lock() = Some(status);
+            let failures = |broker: &Broker| {
+                broker.metric(r#"topicServiceQuestions_total{result="failed"}"#).unwrap_or_default()
+            };
+            let earlier = failures(&broker);
+            client = Client::open(&broker, Level::V5);
+            client.send(&session.bytes());
+            let Packet::Connack { code, .. } = client.recv() else { panic!("no CONNACK") };
+            let is_denial = status == 403 || (status > 400 && dialect != "emqx");
+            assert_eq!(code, if is_denial { 0 } else { 0x88 }, "{dialect} {status}");
+            broker.eventually("a decision about the queue", |broker| {
+                failures(broker) > earlier || broker.dropped("Not authorized") > 0
+            });
+            assert_eq!(broker.dropped("Not authorized"), 0, "{dialect} {status}");
+            *service.state.away_with.lock() = None;
+            if !is_denial {
+                client = Client::connect(&broker, &session);
+            }
+            assert_eq!([(); 3].map(|()| client.recv_and_ack().topic()), topics);
+            client.ping();
+        }
+    }
+}
+
+#[test]
+fn go_auth_delivers_no_denied_topic_through_a_wildcard() {
+    // More topics than Sluice asks about at once.
+    let allowed = Vec::from_iter((10..22).map(|number| format!("p/{number}")));
+    let published = Vec::from_iter(allowed.iter().flat_map(|it| [format!("{it}/no"), it.clone()]));
+    let expect_allowed = |client: &mut Client, source: &str| {
+        let received = Vec::from_iter(allowed.iter().map(|_| client.recv_and_ack().topic()));
+        assert_eq!(received, allowed, "{source}");
+    };
+    for (dialect, cache_ttl_ms) in [("go-auth-status", 0), ("go-auth-json", 600_000)] {
+        let service = Service::start_as(dialect);
+        let nodes = [service.broker().env(&format!("{PREFIX}CACHE_TTL_MS"), cache_ttl_ms).start()];
+        let (broker, admin) = (&nodes[0], cases::prepare(&nodes));
+        let mut root = root(broker, &admin);
+        let subscribe = |connect: &Connect, filter: &str, qos| {
+            let mut client = Client::connect(broker, connect);
+            assert_eq!(client.subscribe(filter, qos), qos, "{filter}");
+            client
+        };
+        let offline = named("offline").persistent();
+        subscribe(&offline, "p/#", 1).disconnect();
+        let mut live = Vec::new();
+        for (qos, is_persistent, is_shared) in
+            (0..12).map(|case| (case % 3, case % 2 == 0, case >= 6))
+        {
+            let id = format!("qos{qos}-{is_persistent}-{is_shared}");
+            let connect = if is_persistent { named(&id).persistent() } else { named(&id) };
+            let filter = if is_shared { format!("$share/{id}/p/#") } else { "p/#".into() };
+            live.push((subscribe(&connect, &filter, qos), id));
+        }
+        published.iter().for_each(|topic| assert_eq!(root.retain(topic, "m"), 0));
+
+        live.iter_mut().for_each(|(client, id)| expect_allowed(client, id));
+        expect_allowed(&mut Client::connect(broker, &offline), "queued");
+        expect_allowed(&mut subscribe(&named("replay"), "$s/earliest/p/#", 1), "replayed");
+        for connect in [named("late"), named("late-and-persistent").persistent()] {
+            // The last topic is denied, so only a later message proves that it is left out.
+            let mut client = subscribe(&connect, "p/#", 1);
+            expect_allowed(&mut client, "retained");
+            client.publish("p/end", "m", 1);
+            assert_eq!(client.recv_and_ack().topic(), "p/end");
+        }
+    }
+}
+
+#[test]
+fn a_message_that_waits_for_go_auth_keeps_its_place_and_delays_nobody() {
+    let service = Service::start_as("go-auth-text");
+    let broker = service.broker().env(&format!("{PREFIX}CACHE_TTL_MS"), 600_000).start();
+    let admin = Operator::login(&broker);
+    let mut root = root(&broker, &admin);
+    user(&admin, "user", &json!([]));
+    let mut waiting = [(named("qos0"), 0), (named("clean"), 1), (named("queue").persistent(), 1)]
+        .map(|(connect, qos)| {
+            let mut client = Client::connect(&broker, &connect);
+            assert_eq!(client.subscribe("t/#", qos), qos);
+            client
+        });
+    let mut other = Client::connect(&broker, &named("other"));
+    other.subscribe("t/fast/#", 1);
+    service.state.is_holding.store(true, Ordering::SeqCst);
+    let topics = ["t/fast/1", "t/slow", "t/fast/1", "t/fast/2"];
+    root.publish(topics[0], "m", 1);
+    waiting.iter_mut().for_each(|client| assert_eq!(client.recv_and_ack().topic(), topics[0]));
+    topics[1..].iter().for_each(|topic| assert_eq!(root.publish(topic, "m", 1), 0));
+    assert_eq!([(); 3].map(|()| other.recv_and_ack().topic()), [0, 2, 3].map(|at| topics[at]));
+    waiting.iter_mut().for_each(Client::ping);
+
+    service.state.is_holding.store(false, Ordering::SeqCst);
+    for client in &mut waiting {
+        assert_eq!([(); 3].map(|()| client.recv_and_ack().topic()), topics[1..]);
+    }
+    assert_eq!(service.questions("t/fast/1").len(), 4, "once for each client");
+}
+
+#[test]
+fn go_auth_follows_a_redirect_only_within_its_origin() {
+    let elsewhere = HttpService::start(|_| (200, String::new()));
+    let other_origin = format!("http://127.0.0.1:{}/moved", elsewhere.port());
+    for (location, code) in [("/moved", 0), ("/page", 0x88), (&*other_origin, 0x88)] {
+        let http = HttpService::start(|request| match request.line.split(' ').nth(1) {
+            Some("/moved") if request.body.contains("wrong") => (403, String::new()),
+            Some("/moved") => (200, String::new()),
+            Some("/page") => (200, "<!DOCTYPE html><title>Sign in</title>".into()),
+            _ => (307, String::new()),
+        });
+        http.add_header(&format!("Location: {location}"));
+        let url = format!("http://127.0.0.1:{}/login", http.port());
+        let service = Service { http, dialect: "go-auth-status", state: Arc::default() };
+        let broker = service
+            .broker()
+            .env("SECURITY_MQTT_HTTP_ENABLED", true)
+            .env("SECURITY_MQTT_HTTP_URL", url)
+            .env("SECURITY_MQTT_HTTP_DIALECT", service.dialect)
+            .allow_log("HTTP authentication service failed")
+            .start();
+        assert_eq!(answer(&broker, &named("c").password("pw")), code, "{location}");
+        assert_eq!(broker.metric(LOGINS) == Some(1.0), code == 0, "{location}");
+        let mut client =
+            Client::connect(&broker, &user(&Operator::login(&broker), "u", &json!([])));
+        let codes = ["right", "wrong"].map(|topic| client.publish(topic, "m", 1));
+        assert_eq!(codes, if code == 0 { [0, 0x87] } else { [0x80; 2] }, "{location}");
+    }
+    assert!(elsewhere.requests().is_empty());
 }
 
 #[test]

@@ -58,8 +58,9 @@ fn the_service_keeps_its_requests_and_its_response_mode() {
         assert_eq!([0, 1, 3].map(|index| requests[index].body.as_str()), bodies);
         assert!(requests.iter().all(|request| request.line.starts_with(method)));
         assert_eq!(["1", "4", "14"].map(|filter| fan.subscribe(filter, 1)), [0x87, 0x87, 1]);
-        assert_publishes(&mut broker.log_in("root", "pw").unwrap(), "14", "");
-        assert_eq!(fan.recv_and_ack().topic(), "14");
+        assert_eq!(["1/#", "+/4"].map(|filter| fan.subscribe(filter, 1)), [0x87, 1]);
+        assert_publishes(&mut broker.log_in("root", "pw").unwrap(), "14 a/4 1/4", "");
+        assert_eq!([(); 2].map(|()| fan.recv_and_ack().topic()), ["14", "1/4"]);
         assert!(broker.log_in("fan", "wrong").is_none());
         assert!(broker.connect(&Connect::v5("anonymous")).is_none());
     }

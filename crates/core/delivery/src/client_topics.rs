@@ -6,7 +6,7 @@ use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{RequestedFilter, TopicFilter, is_client_event};
 use sluice_topic_index::Trie;
 
-use super::ReceivePermissions;
+use super::{Permission, ReceivePermissions};
 
 /// The rewritten subscriptions of one client. Allocates no memory while there are none.
 #[derive(Default)]
@@ -103,18 +103,18 @@ impl Rewritten {
     }
 }
 
-/// Returns the topic for the client's PUBLISH, or `None` if it must not receive the message.
+/// Returns the topic for the client's PUBLISH, and whether it may receive the message.
 #[inline]
 pub(super) fn visible_topic<'a>(
     mount: &Mount,
     permissions: Option<&ReceivePermissions>,
     topic: &'a str,
     client_topic: Option<&'a str>,
-) -> Option<&'a str> {
-    let topic = mount.own_topic(topic)?;
+) -> (&'a str, Permission) {
+    let Some(topic) = mount.own_topic(topic) else { return (topic, Permission::Denied) };
     let client_topic = client_topic.and_then(|global| mount.own_topic(global));
-    let is_allowed = permissions.is_none_or(|permits| permits(topic, client_topic));
-    is_allowed.then(|| client_topic.unwrap_or(topic))
+    let permission = permissions.map_or(Permission::Allowed, |check| check(topic, client_topic));
+    (client_topic.unwrap_or(topic), permission)
 }
 
 /// See `Outbox::may_receive`.
@@ -127,5 +127,5 @@ pub(super) fn may_receive(
     // Receiving the connect and disconnect events under `$SYS` requires an authorization rule, and
     // anonymous clients have no rules.
     (permissions.is_some() || !is_client_event(topic))
-        && visible_topic(mount, permissions, topic, client_topic).is_some()
+        && !matches!(visible_topic(mount, permissions, topic, client_topic).1, Permission::Denied)
 }

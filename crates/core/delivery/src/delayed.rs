@@ -1,6 +1,7 @@
 //! Delayed messages: QoS 1 and 2 messages of a session without a durable queue. They wait in memory
 //! while the client has no credit, or its connection is not writable. Messages of shared groups
 //! also wait while the client's unacknowledged group messages have reached their size limit.
+//! A message of any QoS waits while the topic service is asked about it, or about an earlier one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,6 +41,14 @@ impl DelayedMessage {
         !self.group.is_some_and(|group| group.from_backlog) && self.delayed_at.elapsed() > ttl
     }
 
+    pub(super) fn needs_ack(&self) -> bool {
+        self.delivery.qos.is_acknowledged()
+    }
+
+    pub(super) fn is_of_group(&self) -> bool {
+        self.group.is_some()
+    }
+
     pub(super) fn outgoing(&self) -> Outgoing<'_> {
         Outgoing {
             batch: self.message.batch(),
@@ -60,6 +69,8 @@ pub(super) struct DelayedMessages(Option<Box<Waiting>>);
 #[derive(Debug, Default)]
 struct Waiting {
     messages: VecDeque<DelayedMessage>,
+    /// How many of them have QoS 0.
+    at_qos0: usize,
     bytes: usize,
     /// The part of `bytes` that is reserved in [`DelayedMemory`].
     reserved_bytes: usize,
@@ -82,21 +93,22 @@ pub(super) struct DelayPermit {
 
 impl Waiting {
     fn push(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {
-        self.bytes += permit.bytes;
-        self.reserved_bytes += permit.memory.bytes;
-        if self.messages.is_empty() {
-            self.note_advance(&permit.memory);
-        }
-        self.messages.push_back(DelayedMessage {
+        let needs_ack = copy.delivery.qos.is_acknowledged();
+        let message = DelayedMessage {
             message: message_ref(copy.batch, copy.index),
             delivery: copy.delivery,
             subscription_ids: Arc::from(copy.subscription_ids),
             delayed_at: Instant::now(),
             age: Age::New,
             bytes: permit.bytes,
-            group: copy.group,
+            group: copy.group.filter(|_| needs_ack),
             memory: permit.memory,
-        });
+        };
+        self.add(&message);
+        if self.messages.is_empty() {
+            self.note_advance(&message.memory);
+        }
+        self.messages.push_back(message);
     }
 
     fn pop(&mut self) -> Option<DelayedMessage> {
@@ -117,7 +129,14 @@ impl Waiting {
         Some(newest)
     }
 
+    fn add(&mut self, added: &DelayedMessage) {
+        self.at_qos0 += usize::from(!added.needs_ack());
+        self.bytes += added.bytes;
+        self.reserved_bytes += added.memory.bytes;
+    }
+
     fn subtract(&mut self, removed: &DelayedMessage) {
+        self.at_qos0 -= usize::from(!removed.needs_ack());
         self.bytes -= removed.bytes;
         self.reserved_bytes -= removed.memory.bytes;
     }
@@ -148,9 +167,23 @@ impl DelayedMessages {
         self.0.as_ref().map_or(0, |waiting| waiting.bytes - waiting.reserved_bytes)
     }
 
-    /// Whether the oldest message belongs to a shared group. `None`: there is no message.
-    pub(super) fn next_is_of_group(&self) -> Option<bool> {
-        Some(self.0.as_ref()?.messages.front()?.group.is_some())
+    #[inline]
+    pub(super) fn has_qos0(&self) -> bool {
+        self.0.as_ref().is_some_and(|waiting| waiting.at_qos0 > 0)
+    }
+
+    /// Whether a message waits that needs credit.
+    pub(super) fn needs_credit(&self) -> bool {
+        self.0.as_ref().is_some_and(|waiting| waiting.messages.len() > waiting.at_qos0)
+    }
+
+    pub(super) fn oldest(&self) -> Option<&DelayedMessage> {
+        self.0.as_ref()?.messages.front()
+    }
+
+    pub(super) fn topics(&self) -> impl Iterator<Item = &str> {
+        let messages = self.0.iter().flat_map(|waiting| &waiting.messages);
+        messages.map(|entry| entry.message.view().topic)
     }
 
     /// Fails if a limit on delayed messages is reached.
@@ -196,6 +229,13 @@ impl DelayedMessages {
         self.0.as_mut()?.pop()
     }
 
+    /// Undoes [`Self::pop`].
+    pub(super) fn put_back(&mut self, oldest: DelayedMessage) {
+        let waiting = self.0.get_or_insert_default();
+        waiting.add(&oldest);
+        waiting.messages.push_front(oldest);
+    }
+
     /// Removes the newest message of a stalled connection while the headroom is in use. A burst can
     /// fill the whole budget before it is clear which connections are stalled.
     pub(super) fn pop_for_headroom(&mut self, memory: &DelayedMemory) -> Option<DelayedMessage> {
@@ -213,11 +253,11 @@ impl DelayedMessages {
         messages.filter_map(|entry| Some((entry.message.clone(), entry.group?.source)))
     }
 
-    /// Visits the messages that are not overdue, newest first.
+    /// Visits the QoS 1 and 2 messages that are not overdue, newest first.
     pub(super) fn each_until_overdue(&mut self, mut visit: impl FnMut(&Outgoing<'_>, &mut Age)) {
         let Some(waiting) = &mut self.0 else { return };
-        for entry in waiting.messages.iter_mut().rev().take_while(|entry| entry.age != Age::Overdue)
-        {
+        let newest_first = waiting.messages.iter_mut().rev().filter(|entry| entry.needs_ack());
+        for entry in newest_first.take_while(|entry| entry.age != Age::Overdue) {
             let mut age = entry.age;
             visit(&entry.outgoing(), &mut age);
             entry.age = age;
@@ -231,5 +271,6 @@ impl DelayedMessages {
             visit(&entry.outgoing());
             entry.group.is_some()
         });
+        waiting.at_qos0 = 0;
     }
 }

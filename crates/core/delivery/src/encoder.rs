@@ -9,8 +9,9 @@ use super::client_topics::visible_topic;
 use super::connection_metrics::ConnectionMetrics;
 use super::out_buffer::MAX_COPIED_PAYLOAD_BYTES;
 use super::output::Output;
+use super::questions::Questions;
 use super::unacked_group_messages::pins_other_messages;
-use super::{DeliveryConfig, OutboxSettings, Outgoing};
+use super::{DeliveryConfig, OutboxSettings, Outgoing, Permission};
 
 /// The result of sending one copy of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,17 +21,22 @@ pub(super) enum SendOutcome {
     Expired,
     /// The client is not authorized to receive messages on this topic.
     Denied,
+    /// The topic service has to be asked first. The caller keeps the copy, and opens a round of
+    /// `questions`.
+    Undecided,
 }
 
 pub(super) struct Encoder {
     settings: OutboxSettings,
     aliases: Option<Box<Aliases>>,
+    pub(super) questions: Questions,
 }
 
 impl Encoder {
     pub(super) fn new(settings: OutboxSettings, config: &DeliveryConfig) -> Self {
         let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
-        Self { settings, aliases: Aliases::new(alias_max, config.topic_alias_min_bytes) }
+        let aliases = Aliases::new(alias_max, config.topic_alias_min_bytes);
+        Self { settings, aliases, questions: Questions::default() }
     }
 
     pub(super) fn settings(&self) -> &OutboxSettings {
@@ -52,8 +58,19 @@ impl Encoder {
         let view = copy.batch.view(copy.index);
         let client_topic = client_topic(view.topic);
         let OutboxSettings { mount, permissions, .. } = &self.settings;
-        let topic = visible_topic(mount, permissions.as_ref(), view.topic, client_topic.as_deref());
-        let Some(topic) = topic else { return SendOutcome::Denied };
+        let client_topic = client_topic.as_deref();
+        let (topic, permission) =
+            visible_topic(mount, permissions.as_ref(), view.topic, client_topic);
+        let decision = match permission {
+            Permission::Allowed => Some(true),
+            Permission::Denied => Some(false),
+            Permission::Undecided(_) => self.questions.take_answer(view.topic, client_topic),
+        };
+        match decision {
+            Some(true) => {}
+            Some(false) => return SendOutcome::Denied,
+            None => return SendOutcome::Undecided,
+        }
         let properties =
             mount.own_properties(view.properties, copy.batch.publisher().client_id.as_str());
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;

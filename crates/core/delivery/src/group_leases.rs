@@ -368,6 +368,11 @@ impl GroupLeases {
         self.waiting.front().map(|(_, lease)| lease)
     }
 
+    /// The topics of the waiting leases, oldest first.
+    pub(super) fn topics(&self) -> impl Iterator<Item = &str> {
+        self.waiting.iter().map(|(_, lease)| lease.message.view().topic)
+    }
+
     /// Removes the oldest waiting lease, which counts as sent from now on.
     pub(super) fn pop(&mut self) -> Option<(Filter, Lease)> {
         let (group, lease) = self.waiting.pop_front()?;

@@ -10,9 +10,11 @@ use sluice_telemetry::{DropReason, clock, metrics};
 
 use super::backlog_memory::UNIT_BYTES;
 use super::client_topics::may_receive;
+use super::copy_notes::Age;
 use super::encoder::SendOutcome;
 use super::group_leases::{Filter, GroupLeases, LeaseEnd};
 use super::packet_ids::InFlight;
+use super::questions::Source;
 use super::write_state::WriteState;
 use super::{DeliveryConfig, Outgoing};
 
@@ -117,13 +119,15 @@ impl LeaseSender<'_> {
         (count, None)
     }
 
-    /// A message that was published at QoS 0 never waits.
+    /// A message that was published at QoS 0 waits only for the topic service.
     fn send_or_drop(&mut self, lease: &Lease, config: &DeliveryConfig) {
         let copy = outgoing(lease);
         if !self.state.has_space_for(copy.batch, copy.index, QoS::AtMostOnce, config) {
             self.state.count_dropped(DropReason::ChannelNotWritable, &copy);
         } else if (self.leases.settings.rate_limit)(lease.message.view().bytes()) {
-            self.state.send_now(&copy);
+            if self.state.holds_all_in_memory() || !self.state.send_now(&copy, Age::New) {
+                self.state.hold(&copy, config);
+            }
         } else {
             metrics::LIMITED_OUTGOING.inc();
             self.state.count_dropped(DropReason::RateLimits, &copy);
@@ -132,9 +136,14 @@ impl LeaseSender<'_> {
 
     fn send_leases(&mut self) {
         while self.state.can_send_lease(self.leases)
-            && let Some((group, lease)) = self.leases.pop()
+            && let Some(next) = self.leases.peek()
         {
-            match (self.send_lease(&lease), lease.packet_id) {
+            let outcome = send_lease(self.state, next);
+            if outcome == SendOutcome::Undecided {
+                return self.state.ask_about(Source::Leases, self.leases.topics());
+            }
+            let Some((group, lease)) = self.leases.pop() else { return };
+            match (outcome, lease.packet_id) {
                 (SendOutcome::Sent, Some(id)) => self.leases.add_in_flight(id, group, lease.number),
                 // Also a resumed lease, because a crash may have undone its decline.
                 (SendOutcome::Denied, _) => {
@@ -147,25 +156,25 @@ impl LeaseSender<'_> {
             }
         }
     }
+}
 
-    fn send_lease(&mut self, lease: &Lease) -> SendOutcome {
-        if let Some(id) = lease.packet_id.filter(|_| lease.has_pubrec) {
-            if self.state.ids.insert(id, InFlight::released(0)) {
-                self.state.send_pubrel(id, ReasonCode::Success);
-            }
-            return SendOutcome::Sent;
+fn send_lease(state: &mut WriteState, lease: &Lease) -> SendOutcome {
+    if let Some(id) = lease.packet_id.filter(|_| lease.has_pubrec) {
+        if state.ids.insert(id, InFlight::released(0)) {
+            state.send_pubrel(id, ReasonCode::Success);
         }
-        // A QoS 2 message that may have been sent is sent again even if it has expired (QOS-8).
-        let is_qos2_resend = lease.is_resumed && lease.delivery.qos == QoS::ExactlyOnce;
-        if !is_qos2_resend && lease.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms()) {
-            return SendOutcome::Expired;
-        }
-        let outcome = self.state.send(&outgoing(lease), lease.packet_id, lease.is_resumed);
-        if let (SendOutcome::Sent, Some(id)) = (outcome, lease.packet_id) {
-            self.state.add_stored_in_flight(id, 0, &outgoing(lease));
-        }
-        outcome
+        return SendOutcome::Sent;
     }
+    // A QoS 2 message that may have been sent is sent again even if it has expired (QOS-8).
+    let is_qos2_resend = lease.is_resumed && lease.delivery.qos == QoS::ExactlyOnce;
+    if !is_qos2_resend && lease.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms()) {
+        return SendOutcome::Expired;
+    }
+    let outcome = state.send(&outgoing(lease), lease.packet_id, lease.is_resumed);
+    if let (SendOutcome::Sent, Some(id)) = (outcome, lease.packet_id) {
+        state.add_stored_in_flight(id, 0, &outgoing(lease));
+    }
+    outcome
 }
 
 fn outgoing(lease: &Lease) -> Outgoing<'_> {

@@ -233,7 +233,7 @@ async fn forbidden_leases_are_declined() {
     for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
         for is_resumed in [false, true] {
             let denied =
-                OutboxSettings { permissions: Some(Arc::new(|_, _| false)), ..settings(2) };
+                OutboxSettings { permissions: Some(Arc::new(|_, _| false.into())), ..settings(2) };
             let member = Member::joining(denied, true);
             member.joined("g", 1, 1..if is_resumed { 4 } else { 1 });
             member.requests();

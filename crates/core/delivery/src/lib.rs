@@ -20,6 +20,7 @@
 //! | name | number | job |
 //! |---|---|---|
 //! | writer | 1 per connection; on plain TCP, only while data remains unwritten | writes the outbox to the socket, and reads the durable queue when there is space |
+//! | topic questions | 1 for each source of a connection, while it waits | asks the topic service whether the client may receive the next messages (`questions`) |
 //!
 //! # Steps of a PUBLISH
 //!
@@ -59,6 +60,7 @@ mod output;
 mod packet_ids;
 mod pause;
 mod pending_pubrecs;
+mod questions;
 mod queue_cursor;
 mod queue_delivery;
 mod replay_delivery;
@@ -96,6 +98,7 @@ pub use delayed_memory::DelayedMemory;
 pub use group_leases::GroupSettings;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use output::OutputTap;
+pub use questions::Permission;
 pub use send_limits::SendLimits;
 pub use session_handles::{
     HandleId, SessionHandle, SessionHandles, SessionSnapshot, last_session_number,
@@ -108,7 +111,7 @@ pub use writer::write;
 /// is encoded, so that changed rules apply at once, even to retained and queued messages. The
 /// second argument is the topic as the client knows it, if its subscription is rewritten. Both are
 /// the client's [own names](Mount).
-pub type ReceivePermissions = Arc<dyn Fn(&str, Option<&str>) -> bool + Send + Sync>;
+pub type ReceivePermissions = Arc<dyn Fn(&str, Option<&str>) -> Permission + Send + Sync>;
 
 /// Properties of a connection that affect sending. They are known after CONNECT, and never change.
 #[derive(Clone)]
@@ -145,4 +148,10 @@ pub struct Outgoing<'a> {
     pub quota_charged: bool,
     /// Set if the copy belongs to a shared group and is not stored in a durable queue.
     pub group: Option<GroupCopy>,
+}
+
+impl<'a> Outgoing<'a> {
+    fn topic(self) -> &'a str {
+        self.batch.view(self.index).topic
+    }
 }

@@ -14,10 +14,12 @@ use sluice_topic_index::Trie;
 use tokio::sync::Notify;
 
 use super::client_topics::may_receive;
+use super::copy_notes::Age;
 use super::lease_sender::serve_groups;
 use super::lock::Lock;
 use super::output::OutputTap;
 use super::pending_pubrecs::PendingPubrecs;
+use super::questions::{Round, Source};
 use super::queue_cursor::QueueCursor;
 use super::write_state::WriteState;
 use super::{
@@ -59,18 +61,18 @@ impl RetainedSender {
     /// Sends retained messages while there is capacity, skipping any that a live message has
     /// superseded. Returns how many it has processed. For the rest, the replay has to wait for
     /// [`Outbox::ready`].
-    pub fn offer<'a>(&self, copies: impl Iterator<Item = Outgoing<'a>>) -> usize {
+    pub fn offer<'a>(&self, mut copies: impl Iterator<Item = Outgoing<'a>>) -> usize {
         let mut processed = 0;
         let mut state = self.outbox.state.lock();
-        for copy in copies {
+        while let Some(copy) = copies.next() {
             if !state.accepts_retained(copy.delivery.qos.is_acknowledged()) {
                 break;
             }
-            if !state
-                .live_topics
-                .was_sent_live(copy.batch.view(copy.index).topic, self.replay_number)
-            {
-                state.send_now(&copy);
+            let is_superseded = state.live_topics.was_sent_live(copy.topic(), self.replay_number);
+            if !is_superseded && !state.send_now(&copy, Age::New) {
+                let rest = [copy].into_iter().chain(copies);
+                state.ask_about(Source::Replay, rest.map(Outgoing::topic));
+                break;
             }
             processed += 1;
         }
@@ -384,7 +386,22 @@ impl Outbox {
         !state.closing && state.output.buffered() > bytes
     }
 
-    /// Whether the client is allowed to receive messages on this topic.
+    /// Asks the topic service, and lets the round's source continue.
+    pub(super) async fn ask(self: Arc<Self>, round: Round) {
+        let answers = tokio::select! {
+            biased;
+            () = self.wait_until(|state| state.closing) => return,
+            answers = round.ask() => answers,
+        };
+        let mut state = self.state.lock();
+        state.encoder.questions.end_round(answers);
+        self.send_delayed_if_possible(&mut state);
+        self.flush(state);
+        self.wake_waiters(self.state.lock());
+    }
+
+    /// Whether the client is allowed to receive messages on this topic. This is also true while
+    /// that is [undecided](super::Permission::Undecided).
     pub fn may_receive(&self, topic: &str) -> bool {
         let (mount, permissions, client_topic) = {
             let state = self.state.lock();

@@ -17,6 +17,7 @@ use super::lease_sender::serve_groups;
 use super::out_buffer::{OutBuffer, Released};
 use super::packet_ids::InFlight;
 use super::pending_pubrecs::RESERVATION_APPEND_ID;
+use super::questions::{Round, Source};
 use super::write_state::{IdReservation, WriteState};
 use super::{Outbox, Outgoing};
 
@@ -34,6 +35,8 @@ pub(super) enum WriterAction {
         after_seq: u64,
         max_messages: usize,
     },
+    /// Start a task that asks the topic service.
+    Ask(Box<Round>),
     /// The outbox is closed and empty: close the connection.
     Close,
     /// Nothing to do until the task is woken, or until this time.
@@ -82,9 +85,13 @@ impl Outbox {
             return;
         }
         let Some(packet_id) = cursor.reserved_packet_id(seq) else { return };
-        cursor.advance_past(seq);
         let dup = false;
-        match state.send(&outgoing(entry), Some(packet_id), dup) {
+        let sent = state.send(&outgoing(entry), Some(packet_id), dup);
+        if sent == SendOutcome::Undecided {
+            return state.ask_about(Source::Queue, [outgoing(entry).topic()].into_iter());
+        }
+        state.advance_queue_past(seq);
+        match sent {
             SendOutcome::Sent => state.add_stored_in_flight(packet_id, seq, &outgoing(entry)),
             // The client can never get this message, for example because it is too large.
             unsent => {
@@ -171,6 +178,9 @@ impl Outbox {
             state.report_pace();
             state.update_metrics();
         }
+        if let Some(round) = state.encoder.questions.take_unstarted() {
+            return WriterAction::Ask(Box::new(round));
+        }
         let is_read_due = state.is_read_due();
         let out = if is_read_due && !state.should_postpone_read(&self.config) {
             None
@@ -255,8 +265,8 @@ impl Outbox {
         };
         let page_end = page.messages.last().map_or(page.next_seq, |last| last.seq + 1);
         let mut all_sent = true;
-        for message in &page.messages {
-            if !self.send_queued(&mut state, message) {
+        for (index, message) in page.messages.iter().enumerate() {
+            if !self.send_queued(&mut state, message, &page.messages[index..]) {
                 all_sent = false;
                 break;
             }
@@ -279,8 +289,13 @@ impl Outbox {
     }
 
     /// Sends or drops one message of a page. Returns `false` if the message has to wait for credit,
-    /// buffer space or a packet ID.
-    fn send_queued(&self, state: &mut WriteState, message: &QueuedMessage) -> bool {
+    /// buffer space, a packet ID or the topic service. `rest` is the page from this message on.
+    fn send_queued(
+        &self,
+        state: &mut WriteState,
+        message: &QueuedMessage,
+        rest: &[QueuedMessage],
+    ) -> bool {
         let can_send = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return false };
         cursor.skip_to(message.seq);
@@ -294,8 +309,8 @@ impl Outbox {
         if state.ids.get(id).is_some() {
             return false;
         }
-        cursor.advance_past(message.seq);
         if has_pubrec {
+            cursor.advance_past(message.seq);
             // The client has already sent PUBREC, so the exchange continues with PUBREL.
             if state.ids.insert(id, InFlight::released(message.seq)) {
                 state.send_pubrel(id, ReasonCode::Success);
@@ -320,6 +335,11 @@ impl Outbox {
             true => SendOutcome::Expired,
             false => state.send(&copy, Some(id), dup),
         };
+        if sent == SendOutcome::Undecided {
+            state.ask_about(Source::Queue, rest.iter().map(|queued| queued.message.view().topic));
+            return false;
+        }
+        state.advance_queue_past(message.seq);
         match sent {
             SendOutcome::Sent => state.add_stored_in_flight(id, message.seq, &copy),
             unsent => {

@@ -5,7 +5,9 @@ use sluice_mqtt::{PacketId, RequestedFilter};
 use sluice_storage::facts::CopyKey;
 use sluice_telemetry::DropReason;
 
+use super::client_topics::ClientTopics;
 use super::encoder::SendOutcome;
+use super::questions::Source;
 use super::write_state::WriteState;
 use super::{DeliveryConfig, Outbox, Outgoing};
 
@@ -23,15 +25,22 @@ impl Outbox {
     ) -> Vec<Option<PacketId>> {
         let mut ids = Vec::new();
         let mut state = self.state.lock();
-        for copy in copies {
+        let client_topic = |topics: &ClientTopics, topic: &str| match requested {
+            Some(requested) => requested.restore(topic),
+            None => topics.restore(topic),
+        };
+        while let Some(copy) = copies.next() {
             let Some(id) = replay_id(&state, *next_id, &self.config) else { break };
             *next_id = id.next();
             let id = copy.delivery.qos.is_acknowledged().then_some(id);
             let dup = false;
-            let outcome = state.send_as(&copy, id, dup, |topics, topic| match requested {
-                Some(requested) => requested.restore(topic),
-                None => topics.restore(topic),
-            });
+            let outcome = state.send_as(&copy, id, dup, client_topic);
+            if outcome == SendOutcome::Undecided {
+                let topics = [copy].into_iter().chain(copies).map(Outgoing::topic);
+                let round = state.round(Source::Replay, topics, client_topic);
+                state.encoder.questions.open(round);
+                break;
+            }
             // Expired and denied messages are not part of the replay, so they are not drops.
             if outcome == SendOutcome::TooLarge {
                 let topic = copy.batch.view(copy.index).topic;
@@ -73,6 +82,7 @@ fn replay_id(state: &WriteState, first: PacketId, config: &DeliveryConfig) -> Op
     });
     let may_send = !state.closing
             && !must_yield
+            && !state.awaits_answer(Source::Replay)
             && state.has_capacity()
             && state.output.buffered() <= config.write_buffer_high_bytes / 4
             // The IDs of earlier leases are not known yet.

@@ -10,7 +10,7 @@ use sluice_storage::{Batch, Incarnation, Pace, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, DropReason, metrics};
 use tokio::time::Instant;
 
-use super::client_topics::ClientTopics;
+use super::client_topics::{ClientTopics, visible_topic};
 use super::connection_metrics::ConnectionMetrics;
 use super::copy_notes::{Age, CopyNotes};
 use super::credit::Credit;
@@ -21,6 +21,7 @@ use super::live_topics::LiveTopics;
 use super::out_buffer::MAX_COPIED_PAYLOAD_BYTES;
 use super::output::Output;
 use super::packet_ids::{InFlight, PacketIds, Stage};
+use super::questions::{Round, Source};
 use super::queue_cursor::QueueCursor;
 use super::socket::WriterState;
 use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages};
@@ -113,6 +114,14 @@ impl WriteState {
         self.pause_if_congested();
     }
 
+    /// The queued message `seq` was sent or dropped.
+    #[inline]
+    pub(super) fn advance_queue_past(&mut self, seq: u64) {
+        if let Some(cursor) = &mut self.queue {
+            cursor.advance_past(seq);
+        }
+    }
+
     fn pause_if_congested(&mut self) {
         if !self.output.is_writable()
             && let Some(cursor) = &mut self.queue
@@ -168,6 +177,7 @@ impl WriteState {
         self.has_capacity()
             && self.queue.as_deref().is_some_and(|cursor| cursor.pause.allows_sending())
             && !self.next_id_is_in_flight()
+            && !self.awaits_answer(Source::Queue)
     }
 
     /// Two queued messages can have the same packet ID if a crash has undone the acknowledgement of
@@ -234,6 +244,7 @@ impl WriteState {
     /// Whether there is work for the writer task.
     pub(super) fn has_work(&self) -> bool {
         self.output.has_bytes()
+            || self.encoder.questions.has_unstarted()
             || self.should_read_queue()
             || self.can_send_delayed()
             || self.leases.as_ref().is_some_and(|leases| self.can_send_lease(leases))
@@ -242,6 +253,9 @@ impl WriteState {
     /// Whether the oldest waiting lease could be sent now.
     pub(super) fn can_send_lease(&self, leases: &GroupLeases) -> bool {
         let Some(lease) = leases.peek() else { return false };
+        if self.awaits_answer(Source::Leases) {
+            return false;
+        }
         let Some(id) = lease.packet_id else { return self.output.is_writable() };
         let queue = self.queue.as_deref();
         // Reading the queue takes time, in which leases would use up all credit again.
@@ -334,8 +348,9 @@ impl WriteState {
         }
         // `has_capacity` is also false while messages are delayed, so this copy cannot overtake
         // them.
-        let must_wait =
-            (needs_ack && !self.has_capacity()) || (group.is_some() && self.groups_must_wait());
+        let must_wait = (needs_ack && !self.has_capacity())
+            || (group.is_some() && self.groups_must_wait())
+            || self.holds_all_in_memory();
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let (permit, reached_limit) =
             match must_wait.then(|| self.delayed.permit(copy, &self.output, config)).transpose() {
@@ -369,17 +384,69 @@ impl WriteState {
             self.notes.track(None, copy, Age::New);
         } else {
             self.live_topics.remember(copy);
-            self.send_now(copy);
+            return self.send_now(copy, Age::New) || self.hold(copy, config);
         }
         true
     }
 
+    /// Whether even a QoS 0 copy must wait, behind one that needs or has needed the topic service.
+    #[inline]
+    pub(super) fn holds_all_in_memory(&self) -> bool {
+        self.awaits_answer(Source::Memory) || self.delayed.has_qos0()
+    }
+
+    /// Delays a copy for the topic service, or drops it at a limit. Returns `false` if it has to go
+    /// back to its shared group instead.
+    pub(super) fn hold(&mut self, copy: &Outgoing<'_>, config: &DeliveryConfig) -> bool {
+        // Later messages need the answer even if this one cannot wait.
+        self.ask_about(Source::Memory, [copy.topic()].into_iter());
+        let is_stored = copy.group.is_some_and(|group| group.from_backlog);
+        match self.delayed.permit(copy, &self.output, config) {
+            Ok(permit) => {
+                self.delayed.push(copy, permit);
+                self.notes.track(None, copy, Age::New);
+            }
+            Err(_) if is_stored && copy.delivery.qos.is_acknowledged() => return false,
+            Err(limit) => {
+                self.count_dropped(DropReason::InflightWindowExceeded, copy);
+                limit.warn(self.settings().client_id.as_str());
+            }
+        }
+        true
+    }
+
+    #[inline]
+    pub(super) fn awaits_answer(&self, source: Source) -> bool {
+        self.encoder.questions.hold(source)
+    }
+
+    /// The questions about the next messages of a source. `client_topic` is as in [`Self::send_as`].
+    pub(super) fn round<'a>(
+        &self,
+        source: Source,
+        topics: impl Iterator<Item = &'a str>,
+        client_topic: impl Fn(&ClientTopics, &str) -> Option<String>,
+    ) -> Round {
+        let OutboxSettings { mount, permissions, .. } = self.settings();
+        let messages = topics.map(|topic| (topic, client_topic(&self.client_topics, topic)));
+        Round::new(source, messages, |topic, client_topic| {
+            visible_topic(mount, permissions.as_ref(), topic, client_topic).1
+        })
+    }
+
+    /// Stops a source whose next message is [undecided](SendOutcome::Undecided).
+    pub(super) fn ask_about<'a>(&mut self, source: Source, topics: impl Iterator<Item = &'a str>) {
+        let round = self.round(source, topics, ClientTopics::restore);
+        self.encoder.questions.open(round);
+    }
+
     pub(super) fn can_send_delayed(&self) -> bool {
-        self.delayed
-            .next_is_of_group()
-            .is_some_and(|is_of_group| !is_of_group || !self.groups_must_wait())
+        let Some(next) = self.delayed.oldest() else { return false };
+        let has_room = if next.needs_ack() { self.has_room() } else { self.output.is_writable() };
+        has_room
+            && (!next.is_of_group() || !self.groups_must_wait())
             && !self.closing
-            && self.has_room()
+            && !self.awaits_answer(Source::Memory)
     }
 
     /// Sends delayed messages as far as the client's credit and the high-water mark allow.
@@ -392,36 +459,37 @@ impl WriteState {
                 self.count_dropped(DropReason::InflightWindowExceeded, &copy);
                 continue;
             }
-            self.send_with_new_id(&copy, next.age);
-            self.end_lease_streak();
+            if self.send_now(&copy, next.age) {
+                self.end_lease_streak();
+            } else {
+                self.delayed.put_back(next);
+                let round =
+                    self.round(Source::Memory, self.delayed.topics(), ClientTopics::restore);
+                self.encoder.questions.open(round);
+            }
         }
         self.delayed.free_if_empty();
     }
 
-    /// Sends a copy. The caller has checked that there is buffer space, and credit if the copy
-    /// needs it.
-    pub(super) fn send_now(&mut self, copy: &Outgoing<'_>) {
-        if copy.delivery.qos.is_acknowledged() {
-            self.send_with_new_id(copy, Age::New);
-        } else {
-            let dup = false;
-            let sent = self.send(copy, None, dup);
-            self.count_unsent(sent, copy);
+    /// Sends or drops a copy. The caller has checked that there is buffer space, and credit if the
+    /// copy needs it. Returns `false` if it is [undecided](SendOutcome::Undecided).
+    #[inline]
+    pub(super) fn send_now(&mut self, copy: &Outgoing<'_>, age: Age) -> bool {
+        let needs_id = copy.delivery.qos.is_acknowledged();
+        let id = if needs_id { self.ids.allocate() } else { None };
+        if needs_id && id.is_none() {
+            self.count_dropped(DropReason::InternalError, copy);
+            return true;
         }
-    }
-
-    fn send_with_new_id(&mut self, copy: &Outgoing<'_>, age: Age) {
-        let Some(id) = self.ids.allocate() else {
-            return self.count_dropped(DropReason::InternalError, copy);
-        };
         let dup = false;
-        let sent = self.send(copy, Some(id), dup);
-        if sent == SendOutcome::Sent {
+        let sent = self.send(copy, id, dup);
+        if let (SendOutcome::Sent, Some(id)) = (sent, id) {
             let key = self.notes.track(Some(id), copy, age);
             self.add_in_flight(id, 0, copy.delivery, key);
             self.unacked_group_messages.sent(id, copy);
         }
         self.count_unsent(sent, copy);
+        sent != SendOutcome::Undecided
     }
 
     /// Takes a credit and marks the ID as in use. Must follow every successful [`Self::send`] at
@@ -563,10 +631,10 @@ impl WriteState {
         self.drops.get_or_insert_default().count(reason, client, topic);
     }
 
-    /// Counts the copy as dropped, unless it was sent.
+    /// Counts the copy as dropped, unless it was sent or can still be sent.
     pub(super) fn count_unsent(&mut self, sent: SendOutcome, copy: &Outgoing<'_>) {
         match sent {
-            SendOutcome::Sent => {}
+            SendOutcome::Sent | SendOutcome::Undecided => {}
             SendOutcome::TooLarge => self.count_dropped(DropReason::PacketTooLarge, copy),
             SendOutcome::Expired => self.count_dropped(DropReason::MessageExpired, copy),
             SendOutcome::Denied => {
@@ -588,7 +656,7 @@ impl WriteState {
     /// Whether there is buffer space and credit for a QoS 1 or 2 message, and no delayed message
     /// has to be sent first.
     pub(super) fn has_capacity(&self) -> bool {
-        self.has_room() && self.delayed.len() == 0
+        self.has_room() && !self.delayed.needs_credit()
     }
 
     fn has_room(&self) -> bool {
@@ -602,7 +670,10 @@ impl WriteState {
 
     /// Whether there is buffer space for a retained message, and credit if it has QoS 1 or 2.
     pub(super) fn accepts_retained(&self, needs_ack: bool) -> bool {
-        !self.closing && self.output.is_writable() && (!needs_ack || self.has_capacity())
+        !self.closing
+            && self.output.is_writable()
+            && (!needs_ack || self.has_capacity())
+            && !self.awaits_answer(Source::Replay)
     }
 }
 

@@ -11,7 +11,7 @@ use sluice_storage::{
     AppendOutcome, BoxFuture, Incarnation, Page, QueueKey, SessionQueues, StorageError,
     pending_append,
 };
-use sluice_telemetry::metrics;
+use sluice_telemetry::{metrics, task};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -104,6 +104,9 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                     }
                     page
                 }));
+            }
+            WriterAction::Ask(round) => {
+                task::spawn("topic questions", Arc::clone(outbox).ask(*round));
             }
             WriterAction::Close => return Ok(WriterExit::Closed),
             WriterAction::Stop => return Ok(WriterExit::Idle),

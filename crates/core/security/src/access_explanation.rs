@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_mqtt::{QoS, TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
+use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
 use sluice_telemetry::{ListenerId, ListenerKind};
 
 use crate::config::Config;
@@ -157,8 +157,7 @@ impl AccessExplainer {
             tenant: mount.tenant_name().map(Box::from),
             ..Login::unverified(client_id, query.username, query.common_name, query.address)
         };
-        let (topic, is_publish) = (filter.plain().into(), query.operation == Operation::Publish);
-        let question = Question { topic, is_publish, qos: QoS::AtLeastOnce, retain: false };
+        let question = Question::of_test(query.operation, filter.plain());
         let (allowed, answer) = service.explain(login, &question).await;
         let explanation = match decision.credential.is_some() || decision.is_from_database {
             true => format!("No rule matches. {answer}"),

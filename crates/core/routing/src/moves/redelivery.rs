@@ -946,7 +946,7 @@ mod tests {
         // message.
         let deny = move |_: &str, _: Option<&str>| {
             leaving.detach(&outbox);
-            false
+            false.into()
         };
         let mut settings = outbox_settings(&ClientId::new("denied"));
         settings.permissions = Some(Arc::new(deny));

@@ -168,7 +168,7 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
             if checks.fetch_add(1, Ordering::Relaxed) == connects_at_check {
                 connecting.attach(FIRST, Arc::clone(&outbox));
             }
-            false
+            false.into()
         };
         let mut settings = outbox_settings(denied.client_id());
         settings.permissions = Some(Arc::new(deny));
@@ -204,7 +204,7 @@ async fn denied_messages_are_skipped_while_new_ones_arrive() {
     });
     routing.subscriptions.apply_changes_before(LogOffset::new(1));
     let mut settings = outbox_settings(denied.client_id());
-    settings.permissions = Some(Arc::new(|_, _| false));
+    settings.permissions = Some(Arc::new(|_, _| false.into()));
     let outbox =
         Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&routing.queues.session));
     denied.attach(FIRST, outbox);

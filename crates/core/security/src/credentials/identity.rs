@@ -17,7 +17,7 @@ use super::credential::{ClientType, Credential, ScramHash};
 use super::database_login::Login;
 use super::service_client::ServiceClient;
 use crate::rules::permissions::{Action, AuthRules, Permissions, PlaceholderValues};
-use crate::rules::question::Question;
+use crate::rules::question::{Question, Usage};
 use crate::rules::requests::Requests;
 
 /// What is known about a connection before its first packet.
@@ -396,7 +396,7 @@ impl Grant {
         self.service_client.as_deref()
     }
 
-    fn is_left_to_service(&self, checked: Requests, topic_or_filter: &str) -> bool {
+    pub(crate) fn is_left_to_service(&self, checked: Requests, topic_or_filter: &str) -> bool {
         self.has_topic_service() && self.permissions().matching(checked, topic_or_filter).is_none()
     }
 
@@ -409,7 +409,7 @@ impl Grant {
         payload_bytes: usize,
     ) -> Option<Question> {
         self.is_left_to_service(Requests::publish(qos, retain, payload_bytes), topic)
-            .then(|| Question { topic: topic.into(), is_publish: true, qos, retain })
+            .then(|| Question { topic: topic.into(), usage: Usage::Publish, qos, retain })
     }
 
     /// Whether the topic service decides about this subscription. `None` stands for any QoS.
@@ -421,7 +421,7 @@ impl Grant {
     /// messages, these need an approved filter from now on.
     pub(crate) fn prepare_subscription(&self, filter: &str, qos: QoS) -> Option<Question> {
         if self.leaves_filter_to_service(filter, Some(qos)) {
-            return Some(Question { topic: filter.into(), is_publish: false, qos, retain: false });
+            return Some(Question::new(Usage::Subscribe, filter, qos));
         }
         if self.is_left_to_service(Requests::RECEIVE, filter) {
             self.service_client()?.require_approval();
@@ -429,7 +429,7 @@ impl Grant {
         None
     }
 
-    /// The number of filters that the topic service has approved for this client.
+    /// The number of filters that the topic service has decided about for this client.
     pub fn approvals(&self) -> usize {
         self.service_client().map_or(0, ServiceClient::approvals)
     }

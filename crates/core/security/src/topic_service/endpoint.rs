@@ -7,16 +7,15 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use sha2::{Digest, Sha256};
 use sluice_limits::KB;
 use sluice_outbound::{
-    HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, Redirects, RequestError,
-    split_url,
+    HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, RequestError, split_url,
 };
 use sluice_settings::Reader;
 
 use crate::credentials::database_login::Login;
-use crate::providers::http::dialect::Dialect;
+use crate::providers::http::dialect::{Dialect, ResponseMode};
 use crate::providers::http::request::{FilledRequest, RequestConfig, RequestTemplate, read_method};
 use crate::providers::http::{emqx, response::check_available};
-use crate::rules::question::Question;
+use crate::rules::question::{Question, Usage};
 
 pub(super) const SECTION: &str = "security.mqtt.topic-service";
 /// Requests of one node that are in flight. Others wait.
@@ -54,6 +53,17 @@ pub(super) enum Answer {
     Ignore,
 }
 
+/// Who has given an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// No proxy would respond like this.
+    Service,
+    /// A proxy responds in the same way while it cannot find the service.
+    ServiceOrProxy,
+    /// The question does not fit into a request.
+    Sluice,
+}
+
 pub(super) struct Endpoint {
     client: HttpClient,
     dialect: Dialect,
@@ -72,7 +82,7 @@ impl Endpoint {
             ["url", "superuser-path", "body", "content-type", "ca-file", "cert-file", "key-file"]
                 .map(|name| r.text(&key(name)));
         let method = read_method(r, &key("method"));
-        let dialect = r.choice(&key("dialect"), &Dialect::CHOICES[1..]);
+        let dialect = r.choice(&key("dialect"), &Dialect::CHOICES[2..]);
         let timeout = r.millis(&key("read-timeout-ms"), 10..=60_000);
         let file = |path: &str| Pem::File(path.into());
         let service = HttpClientConfig {
@@ -85,7 +95,7 @@ impl Endpoint {
             timeout,
             max_response_bytes: MAX_RESPONSE_BYTES,
             max_idle: PARALLEL_REQUESTS,
-            redirects: Redirects::Never,
+            redirects: dialect.redirects(),
             ..HttpClientConfig::default()
         };
         let content_type = content_type.unwrap_or_default();
@@ -133,7 +143,7 @@ impl Endpoint {
         let address = address.map(|address| address.to_string());
         let values = Values { login, address: address.as_deref(), question, access: READ };
         let mut digest = Sha256::new();
-        digest.update([u8::from(question.is_publish)]);
+        digest.update([question.usage as u8]);
         for value in self.used.iter().map(|name| values.get(name)) {
             digest.update(value.map_or(u64::MAX, |text| text.len() as u64).to_be_bytes());
             digest.update(value.unwrap_or_default());
@@ -141,30 +151,57 @@ impl Endpoint {
         digest.finalize().into()
     }
 
+    /// Whether the service decides about the topic of each message. Otherwise, a subscription stands
+    /// for its messages.
+    pub(super) fn decides_each_topic(&self) -> bool {
+        matches!(self.dialect, Dialect::GoAuth(_))
+    }
+
     /// Fails if the service gives no answer.
-    pub(super) async fn ask(&self, login: &Login, question: &Question) -> Result<Answer, String> {
+    pub(super) async fn ask(
+        &self,
+        login: &Login,
+        question: &Question,
+    ) -> Result<(Answer, Origin), String> {
         let address = login.address.map(|address| address.to_string());
-        let access = if question.is_publish { WRITE } else { READ };
+        let access = if question.usage == Usage::Publish { WRITE } else { READ };
         let values = Values { login, address: address.as_deref(), question, access };
-        let Dialect::GoAuth(mode) = self.dialect else {
-            return self.send(&self.template, values).await?.map_or(Ok(Answer::Deny), emqx_answer);
+        if let Dialect::GoAuth(mode) = self.dialect {
+            return self.ask_go_auth(mode, values).await;
+        }
+        let response = self.send(&self.template, values).await?;
+        response.map_or(Ok((Answer::Deny, Origin::Sluice)), emqx_answer)
+    }
+
+    async fn ask_go_auth(
+        &self,
+        mode: ResponseMode,
+        values: Values<'_>,
+    ) -> Result<(Answer, Origin), String> {
+        if values.login.username.is_none() {
+            return Ok((Answer::Deny, Origin::Sluice));
+        }
+        let accesses: &[&str] = match values.question.usage {
+            Usage::Publish => &[WRITE],
+            Usage::Receive => &[READ],
+            Usage::Subscribe if values.question.topic.contains(['+', '#']) => &[GO_AUTH_SUBSCRIBE],
+            // As with rules, a subscription to a single denied topic is refused.
+            Usage::Subscribe => &[GO_AUTH_SUBSCRIBE, READ],
         };
-        if login.username.is_none() {
-            return Ok(Answer::Deny);
+        for &access in accesses {
+            let origin = match self.send(&self.template, Values { access, ..values }).await? {
+                Some(response) if mode.accepts(&response)? => continue,
+                Some(_) => Origin::ServiceOrProxy,
+                None => Origin::Sluice,
+            };
+            let response = match &self.superuser {
+                Some(template) => self.send(template, values).await?,
+                None => None,
+            };
+            let is_superuser = response.map_or(Ok(false), |response| mode.accepts(&response))?;
+            return Ok((if is_superuser { Answer::Allow } else { Answer::Deny }, origin));
         }
-        let accepts = |response: Option<HttpResponse>| {
-            response.map_or(Ok(false), |response| mode.accepts(&response))
-        };
-        let mut allows = self.send(&self.template, values).await.and_then(accepts);
-        // Mosquitto asks about reading for each message. Here, the filter stands for its messages.
-        if allows == Ok(true) && !question.is_publish {
-            let values = Values { access: GO_AUTH_SUBSCRIBE, ..values };
-            allows = self.send(&self.template, values).await.and_then(accepts);
-        }
-        if let Some(superuser) = self.superuser.as_ref().filter(|_| allows == Ok(false)) {
-            allows = self.send(superuser, values).await.and_then(accepts);
-        }
-        Ok(if allows? { Answer::Allow } else { Answer::Deny })
+        Ok((Answer::Allow, Origin::Service))
     }
 
     /// `Ok(None)`: the values do not fit into a request, so a retry would not help.
@@ -202,7 +239,9 @@ impl<'a> Values<'a> {
             "commonName" => login.cn.as_deref(),
             "ipAddress" => self.address,
             "tenant" => login.tenant.as_deref(),
-            "action" => Some(if question.is_publish { "publish" } else { "subscribe" }),
+            "action" => {
+                Some(if question.usage == Usage::Publish { "publish" } else { "subscribe" })
+            }
             "access" => Some(self.access),
             "topic" => Some(&question.topic),
             "qos" => Some(["0", "1", "2"][question.qos as usize]),
@@ -212,15 +251,15 @@ impl<'a> Values<'a> {
     }
 }
 
-/// EMQX ignores all other responses. But a proxy gives them while the service is away, and a denial
-/// would then cost a resumed session its messages.
-fn emqx_answer(mut response: HttpResponse) -> Result<Answer, String> {
+/// EMQX ignores all other responses. But a proxy gives them while the service is away.
+fn emqx_answer(mut response: HttpResponse) -> Result<(Answer, Origin), String> {
     response.headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
     let body = emqx::parse(&response);
     match (response.status, body.as_ref().and_then(|body| body.get("result")?.as_str())) {
-        (204, _) | (200, Some("allow")) => Ok(Answer::Allow),
-        (200, Some("deny")) => Ok(Answer::Deny),
-        (200, Some("ignore")) | (403, _) => Ok(Answer::Ignore),
+        (204, _) | (200, Some("allow")) => Ok((Answer::Allow, Origin::Service)),
+        (200, Some("deny")) => Ok((Answer::Deny, Origin::Service)),
+        (200, Some("ignore")) => Ok((Answer::Ignore, Origin::Service)),
+        (403, _) => Ok((Answer::Ignore, Origin::ServiceOrProxy)),
         (200, _) => Err("the response has no valid result".into()),
         (status, _) => Err(format!("the service responded with status {status}")),
     }

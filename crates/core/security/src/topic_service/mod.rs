@@ -1,17 +1,19 @@
 //! Asks an HTTP service about the topics that none of a client's own rules matches.
 //!
 //! A [`Grant`] only says that there is a [`Question`]. The session asks it before it takes any lock,
-//! and reads no further packet meanwhile. There is no circuit breaker, because a client that can make
+//! and reads no further packet meanwhile. Likewise, an outbox holds a message back. There is no circuit breaker, because a client that can make
 //! the service hang would open it for all others.
 
 mod answers;
 mod endpoint;
 mod outage;
+mod probes;
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use sluice_mqtt::QoS;
 use sluice_settings::{Reader, items};
 use tokio::sync::Semaphore;
@@ -23,14 +25,18 @@ use crate::credentials::service_client::ServiceClient;
 use crate::providers::fixed_rules::FixedRules;
 use crate::providers::tenant_turns::TenantTurns;
 use crate::rules::permissions::{Permissions, PlaceholderValues};
-use crate::rules::question::Question;
+use crate::rules::question::{Question, Usage};
+use crate::rules::requests::Requests;
 use answers::AnswerCache;
-use endpoint::{Answer, Endpoint, PARALLEL_REQUESTS, SECTION};
+use endpoint::{Answer, Endpoint, Origin, PARALLEL_REQUESTS, SECTION};
 use outage::Outage;
+use probes::{Probe, Probes};
 
 /// The questions about one client's subscriptions that are in flight.
 const PARALLEL_PER_CLIENT: usize = 4;
 const PARALLEL_PER_TENANT: usize = PARALLEL_REQUESTS / 4;
+/// One message can raise a question for each subscriber. These must not crowd out the publishers.
+const PARALLEL_FOR_MESSAGES: usize = PARALLEL_REQUESTS / 2;
 
 pub struct TopicService {
     endpoint: Endpoint,
@@ -39,7 +45,9 @@ pub struct TopicService {
     later_rules: FixedRules,
     cache: AnswerCache,
     permits: Semaphore,
+    permits_for_messages: Semaphore,
     turns: TenantTurns,
+    probes: Probes,
     outage: Outage,
 }
 
@@ -74,7 +82,9 @@ impl TopicService {
             later_rules,
             cache,
             permits: Semaphore::new(PARALLEL_REQUESTS),
+            permits_for_messages: Semaphore::new(PARALLEL_FOR_MESSAGES),
             turns: TenantTurns::new(PARALLEL_PER_TENANT),
+            probes: Probes::default(),
             outage: Outage::default(),
         }))
     }
@@ -112,8 +122,7 @@ impl TopicService {
             for (Question { topic, qos, .. }, is_allowed) in chunk.iter().zip(answers) {
                 match is_allowed {
                     Some(true) => client.approve(topic),
-                    // The session may have this subscription already.
-                    Some(false) => client.require_approval(),
+                    Some(false) => client.deny(topic, *qos),
                     None => decisions.is_incomplete = true,
                 }
                 decisions.by_filter.entry(topic.clone()).or_default()[*qos as usize] = is_allowed;
@@ -123,6 +132,48 @@ impl TopicService {
             }
         }
         decisions
+    }
+
+    /// Whether the client may receive a message on its own `topic`, if that is known without a
+    /// request.
+    pub fn may_receive(&self, grant: &Grant, topic: &str) -> Option<bool> {
+        let questions = match self.questions_about_message(grant, topic) {
+            ControlFlow::Break(is_allowed) => return Some(is_allowed),
+            ControlFlow::Continue(questions) => questions,
+        };
+        any_allows(questions.iter().map(|question| self.cached(grant, question)))
+    }
+
+    /// Like [`Self::may_receive`], but asks. `None`: the service gives no answer. Cancel safe: yes.
+    pub async fn ask_about_message(&self, grant: &Grant, topic: &str) -> Option<bool> {
+        let questions = match self.questions_about_message(grant, topic) {
+            ControlFlow::Break(is_allowed) => return Some(is_allowed),
+            ControlFlow::Continue(questions) => questions,
+        };
+        let mut answers = Vec::new();
+        for question in &questions {
+            answers.push(self.ask(grant, question).await);
+        }
+        any_allows(answers)
+    }
+
+    /// Returns the decision, or questions of which the service has to allow one.
+    fn questions_about_message(
+        &self,
+        grant: &Grant,
+        topic: &str,
+    ) -> ControlFlow<bool, Vec<Question>> {
+        let is_open = grant.is_left_to_service(Requests::RECEIVE, topic);
+        let Some(client) = grant.service_client().filter(|_| is_open) else {
+            return ControlFlow::Break(grant.may_receive(topic));
+        };
+        if self.endpoint.decides_each_topic() {
+            ControlFlow::Continue(vec![Question::new(Usage::Receive, topic, QoS::AtLeastOnce)])
+        } else if client.may_receive(topic) {
+            ControlFlow::Break(true)
+        } else {
+            ControlFlow::Continue(client.questions_about_denied(topic))
+        }
     }
 
     /// Asks without the cache. Returns the decision, and a sentence for administrators.
@@ -166,9 +217,56 @@ impl TopicService {
         let deadline = Instant::now() + max_wait;
         let turn = self.turns.wait(login.tenant.as_deref(), login.address, max_wait).await;
         let _turn = turn.map_err(|_| BUSY)?;
-        let _permit = timeout_at(deadline, self.permits.acquire()).await.map_err(|_| BUSY)?;
-        self.endpoint.ask(login, question).await
+        let is_for_message = question.usage == Usage::Receive;
+        let permits = async {
+            let share =
+                OptionFuture::from(is_for_message.then(|| self.permits_for_messages.acquire()));
+            (share.await, self.permits.acquire().await)
+        };
+        let _permits = timeout_at(deadline, permits).await.map_err(|_| BUSY)?;
+        let (answer, origin) = self.send(login, question).await?;
+        if is_for_message && answer != Answer::Allow && origin == Origin::ServiceOrProxy {
+            // A denial deletes messages. If the service answers a probe between two denials, no
+            // single outage can have caused both.
+            self.probe().await?;
+            return Ok(self.send(login, question).await?.0);
+        }
+        Ok(answer)
     }
+
+    async fn send(&self, login: &Login, question: &Question) -> Result<(Answer, Origin), String> {
+        let (answer, origin) = self.endpoint.ask(login, question).await?;
+        if origin == Origin::Service {
+            let key = self.endpoint.digest(login, question);
+            self.probes.add(Probe { key, login: login.clone(), question: question.clone() });
+        }
+        Ok((answer, origin))
+    }
+
+    /// Fails unless the service itself responds.
+    async fn probe(&self) -> Result<(), String> {
+        if let Some(probe) = self.probes.first() {
+            let result = self.endpoint.ask(&probe.login, &probe.question).await;
+            if matches!(result, Ok((_, Origin::Service))) {
+                return Ok(());
+            }
+            self.probes.failed(&probe);
+        }
+        Err("it refuses everything, as a proxy would".into())
+    }
+}
+
+/// `None`: no answer allows it, and one is missing.
+fn any_allows(answers: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
+    let mut decision = Some(false);
+    for answer in answers {
+        match answer {
+            Some(true) => return answer,
+            Some(false) => {}
+            None => decision = None,
+        }
+    }
+    decision
 }
 
 impl std::fmt::Debug for TopicService {

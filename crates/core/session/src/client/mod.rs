@@ -8,6 +8,7 @@
 //! * `replays`: subscriptions that wait for their retained messages
 //! * `conn`: the connection, as other tasks see it
 //! * `permissions`: ends a connection that has lost its permissions
+//! * `receiving`: which messages the client may receive
 
 mod activity;
 pub(crate) mod conn;
@@ -15,5 +16,6 @@ pub(crate) mod inbound_state;
 pub(crate) mod incoming;
 pub(crate) mod permissions;
 pub(crate) mod read_buffer;
+pub(crate) mod receiving;
 pub(crate) mod replays;
 pub(crate) mod request;

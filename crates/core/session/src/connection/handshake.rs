@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use sluice_delivery::{DeliveryConfig, OutboxSettings, ReceivePermissions};
+use sluice_delivery::{DeliveryConfig, OutboxSettings};
 use sluice_events::history::{ClientEvent, ClientEventKind};
 use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
@@ -12,7 +12,7 @@ use sluice_mqtt::codec::{
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_rules::RuleStore;
-use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security};
+use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity, Security, TopicService};
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -27,6 +27,7 @@ use crate::claim::connect::{ConnectError, Connector};
 use crate::client::conn::{Conn, mount_of};
 use crate::client::incoming::{Evicted, IncomingConnection, PeerInfo};
 use crate::client::read_buffer::ReadBuffer;
+use crate::client::receiving::receive_permissions;
 use crate::client::request::ConnectRequest;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -322,7 +323,13 @@ impl Handshakes {
             expiry_s,
             keep_alive_s: effective_keep_alive(&self.config, connect),
             application: expiry_s > 0 && client_type == Some(ClientType::Application),
-            settings: outbox_settings(&self.delivery, client_id.clone(), connect, grant.as_ref()),
+            settings: outbox_settings(
+                &self.delivery,
+                client_id.clone(),
+                connect,
+                grant.as_ref(),
+                self.security.config().topic_service.as_ref(),
+            ),
             will,
             peer,
             grant: grant.clone(),
@@ -570,6 +577,7 @@ fn outbox_settings(
     client_id: ClientId,
     connect: &Connect,
     grant: Option<&Arc<Grant>>,
+    service: Option<&Arc<TopicService>>,
 ) -> OutboxSettings {
     let requested = &connect.properties;
     let default_receive_maximum =
@@ -582,13 +590,7 @@ fn outbox_settings(
         topic_alias_maximum: requested.topic_alias_maximum.unwrap_or(0),
         problem_information: requested.request_problem_information.unwrap_or(true),
         mount: mount_of(grant.map(Arc::as_ref)).clone(),
-        permissions: grant.map(|grant| {
-            let grant = Arc::clone(grant);
-            Arc::new(move |topic: &str, client_topic: Option<&str>| match client_topic {
-                Some(own) if !grant.checks_rewritten(topic) => grant.may_receive(own),
-                own => grant.may_receive(topic) && own.is_none_or(|own| grant.may_receive(own)),
-            }) as ReceivePermissions
-        }),
+        permissions: grant.map(|grant| receive_permissions(grant, service)),
     }
 }
 

@@ -30,7 +30,7 @@ impl Subscription {
 
 impl Subscribing {
     /// Asks about the subscriptions of a session that is going to be resumed. Those that are denied
-    /// now stay, but deliver nothing. Returns `false` if the service is away.
+    /// now stay, and their messages raise questions of their own. Returns `false` if the service is away.
     pub(crate) async fn ask_about_stored(&self, client_id: &ClientId, grant: &Grant) -> bool {
         !self.ask_service(grant, &self.stored(client_id)).await.is_incomplete
     }

@@ -54,12 +54,6 @@ impl GoAuth {
         let mut settings = self.request(section, "aclcheck_uri", ACL, "acl_cache_seconds", import);
         settings.extend(self.superuser_path().map(|path| ("superuser-path", path.to_owned())));
         add(section, settings, import);
-        import.stops.push(
-            "go-auth's backend http: Sluice asks about reading (acc 1) once for each subscription, \
-             with its filter as the topic, and not for each message; the service must allow a \
-             filter only if the client may read all its topics (docs/migration.md)"
-                .into(),
-        );
         import.notes.push(
             "go-auth's backend http: the service cannot allow what another backend's rule denies, \
              nor client events under $SYS"
