@@ -254,15 +254,29 @@ fn unsupported_expressions_are_listed_and_do_not_stop_the_import() {
         ("keyword", "X_509", certificate("b", json!({ "b[0-9]": {} }))),
         ("no rules", "X_509", certificate("c", json!({}))),
     ];
+    let report = import_rows(&mut Start::new().start(), &rows, json!({}));
+    assert!(report.contains("users: 0\n  certificate credentials: 0"), "{report}");
+    assert_eq!(report.matches("; not imported").count(), 3, "{report}");
+}
+
+#[test]
+fn a_denial_that_would_end_stops_the_import() {
+    let mut broker = Start::new().start();
+    broker.stop();
+    let any =
+        json!({ "certCnPattern": ".*", "certCnIsRegex": true, "authRulesMapping": { ".*": {} } });
+    let certificates =
+        [("any", "X_509", any), ("revoked", "X_509", json!({ "certCnPattern": "a" }))];
     let block = json!({ "type": "REGEX", "expirationTime": 0, "value": "(?=d)",
         "regexMatchTarget": "BY_CLIENT_ID" });
-    let resources = json!({ "/api/blockedClient": { "data": [block], "hasNext": false } });
-    let report = import_rows(&mut Start::new().start(), &rows, resources);
-    assert!(
-        report.contains("users: 0\n  certificate credentials: 0\n  blocked clients: 0"),
-        "{report}"
-    );
-    assert_eq!(report.matches("; not imported").count(), 4, "{report}");
+    let blocks = json!({ "/api/blockedClient": { "data": [block], "hasNext": false } });
+    for (rows, resources, named) in [(2, json!({}), "credential revoked"), (1, blocks, "(?=d)")] {
+        let output = try_import_rows(&broker, &certificates[..rows], resources);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(named), "{}", text(&output));
+    }
+    // This would need `--overwrite` if anything had been stored.
+    assert!(try_import_rows(&broker, &certificates[..1], json!({})).status.success());
 }
 
 #[test]
@@ -283,10 +297,12 @@ fn credentials_that_tbmq_ignores_are_not_imported() {
 
 #[test]
 fn without_an_enabled_provider_everybody_can_connect() {
-    let page = json!({ "data": [{ "type": "MQTT_BASIC", "enabled": false }], "hasNext": false });
-    let report =
-        import_rows(&mut Start::new().start(), &[], json!({ "/api/mqtt/auth/providers": page }));
-    assert!(report.contains("allow-anonymous: true"), "{report}");
+    for has_scram in [false, true] {
+        let page = json!({ "data": [{ "type": "SCRAM", "enabled": has_scram }], "hasNext": false });
+        let resources = json!({ "/api/mqtt/auth/providers": page });
+        let report = import_rows(&mut Start::new().start(), &[], resources);
+        assert!(report.contains(&format!("allow-anonymous: {}", !has_scram)), "{report}");
+    }
 }
 
 /// TBMQ's rules are regular expressions, even if they look like topic filters.

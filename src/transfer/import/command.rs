@@ -88,6 +88,14 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
         bridges::remove_invalid(&mut import, config);
     }
     let report = Report::new(&import, &file);
+    if !import.lifted_denials.is_empty() {
+        print(&report.preview())?;
+        return Err(format!(
+            "nothing was imported, because Sluice cannot apply these denials:\n  {}",
+            import.lifted_denials.join("\n  ")
+        )
+        .into());
+    }
     if !file.access_conflicts.is_empty() {
         print(&report.preview())?;
         return Err(format!(

@@ -324,6 +324,7 @@ fn breaks_access_control(key: &str, existing: &str, imported: &str) -> bool {
         | "salt-position" | "superuser-query" | "superusers" => key.starts_with("security.mqtt."),
         "listeners" | "superuser-path" | "url" => key.starts_with("security.mqtt.topic-service."),
         // Which tokens are valid, and for which topics.
+        "audience" if imported == "*" => false,
         "acl-claim" | "audience" | "client-id-claim" | "issuer" | "pub-rules-claim"
         | "require-rules" | "sub-rules-claim" | "username-claim" => {
             key.starts_with("security.mqtt.jwt.")

@@ -201,7 +201,7 @@ fn an_authenticator_that_would_decide_otherwise_is_left_out() {
     let list =
         authenticators.map(|(it, _)| format!("{{mechanism = password_based, backend = {it}}}"));
     let config = format!("mqtt.peer_cert_as_clientid = cn, authentication = [{}]", list.concat());
-    let report = dry_run(&config, &[]);
+    let report = dry_run(&config, &[("emqx_banned", &super::table([]))]);
     assert!(!report.contains("enabled: true") && report.contains("anonymous: false"), "{report}");
     for (_, reason) in authenticators {
         assert!(stops(&report).contains(reason), "{reason} is missing in: {report}");

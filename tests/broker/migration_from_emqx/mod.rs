@@ -3,6 +3,7 @@
 mod clients;
 mod data_sources;
 mod defaults;
+mod denials;
 mod logins;
 mod mount_point;
 mod sections;
@@ -287,14 +288,18 @@ fn dry_run(config: &str, tables: &[(&str, &[u8])]) -> String {
 }
 
 fn dry_run_with(flags: &[&str], config: &str, tables: &[(&str, &[u8])]) -> String {
+    try_dry_run(flags, config, tables).unwrap_or_else(|output| panic!("{output}"))
+}
+
+fn try_dry_run(flags: &[&str], config: &str, tables: &[(&str, &[u8])]) -> Result<String, String> {
     let folder = TempDir::new().unwrap();
     let archive =
         export(folder.path(), &[tables, &[("../cluster.hocon", config.as_bytes())]].concat());
     let mut command = Command::new(programs::sluice());
     command.env_clear().current_dir(&folder).args(["import", "emqx", "--dry-run"]).arg(archive);
     let output = command.args(flags).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    text(&output).replace(folder.path().to_str().unwrap(), "")
+    let report = text(&output).replace(folder.path().to_str().unwrap(), "");
+    if output.status.success() { Ok(report) } else { Err(report) }
 }
 
 fn stops(report: &str) -> &str {
@@ -329,11 +334,10 @@ fn users_stay_isolated_if_their_names_replace_the_client_ids() {
 #[test]
 fn denied_topics_stay_denied() {
     let rules = r##"{deny,all,all,["secret/#",{eq,"#"},"eq exact","%u"]}. {allow,all}."##;
-    let (broker, report) = import(&with_rules(rules), &[]);
+    let (broker, _) = import(&with_rules(rules), &[]);
     let mut pump = connect_pump(&broker);
     let codes = ["secret/a", "exact", "%u", "pump"].map(|topic| pump.subscribe(topic, 1));
     assert_eq!(codes, [0x87, 0x87, 0x87, 1]);
-    assert!(report.contains(r##"{deny, all, all, {eq, "#"}}"##), "{report}");
 }
 
 #[test]
@@ -367,10 +371,14 @@ fn topics_that_an_external_source_may_deny_are_denied() {
 
 #[test]
 fn emqx_6_denies_topics_without_a_rule() {
-    for (rules, code) in [("", 0x87), ("{allow,{security_profile,legacy}}.", 1)] {
-        let config = with_rules(rules).replace("no_match = deny", "");
-        let (broker, _) = import(&config, &[("../META.hocon", b"version = \"6.2.2\"")]);
-        assert_eq!(connect_pump(&broker).subscribe("other", 1), code, "{rules}");
+    let config = with_rules("{allow,{security_profile,legacy}}.").replace("no_match = deny", "");
+    for (meta, code) in [
+        ("version = \"6.2.2\"", 0x87),
+        ("version = \"6.3.4\"\nsecurity_profile = hardened", 0x87),
+        ("version = \"6.3.4\"\nsecurity_profile = legacy", 1),
+    ] {
+        let (broker, _) = import(&config, &[("../META.hocon", meta.as_bytes())]);
+        assert_eq!(connect_pump(&broker).subscribe("other", 1), code, "{meta}");
     }
 }
 

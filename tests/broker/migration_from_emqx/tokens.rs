@@ -50,7 +50,7 @@ fn the_imported_rules_follow_those_of_a_token() {
     let rule =
         |permission, topic| json!({ "permission": permission, "action": "sub", "topic": topic });
     for (claims, allowed) in [
-        (json!({}), "c d $e"),
+        (json!({ "aud": "any" }), "c d $e"),
         (json!({ "may": [rule("allow", "a"), rule("deny", "${clientid}")] }), "a d $e"),
         (json!({ "may": { "pub": ["d"], "sub": ["b"], "all": ["${clientid}"] } }), "b c"),
         (json!({ "may": {}, "is_superuser": true }), "a b c d $e"),

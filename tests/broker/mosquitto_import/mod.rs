@@ -2,6 +2,7 @@
 
 mod auth_plug;
 mod defaults;
+mod denials;
 mod encodings;
 mod go_auth;
 mod go_auth_http;

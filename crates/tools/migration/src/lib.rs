@@ -2,6 +2,11 @@
 //!
 //! Each reader returns a broker-independent [`Import`]. This crate writes nothing, and does not use
 //! the storage of Sluice.
+//!
+//! An import never lets a client connect, or use a topic, if the other broker did not. If Sluice cannot
+//! express what grants access, the reader leaves it out. If it cannot express a denial, the reader
+//! widens it (`widening`), turns off the listener or provider that needs it, or else adds it to
+//! [`Import::lifted_denials`].
 
 mod cipher_suites;
 pub mod emqx;
@@ -9,6 +14,7 @@ pub mod live;
 pub mod mosquitto;
 mod own_limits;
 pub mod tbmq;
+mod widening;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -39,6 +45,9 @@ pub struct Import {
     /// What works with the other broker, but will not with Sluice. Each entry names the cause, the
     /// clients that it affects, and the remedy.
     pub stops: Vec<String>,
+    /// The denials that this import would lift, each with a remedy. If there are any, nothing may be
+    /// stored.
+    pub lifted_denials: Vec<String>,
     /// Notes on features that Sluice lacks or handles differently.
     pub notes: Vec<String>,
     /// Differences that arise from options that the other broker's configuration leaves out.
@@ -50,6 +59,7 @@ impl Import {
         let mut seen = HashSet::new();
         self.notes.retain(|note| seen.insert(note.clone()));
         self.stops.retain(|stop| seen.insert(stop.clone()));
+        self.lifted_denials.retain(|denial| seen.insert(denial.clone()));
     }
 }
 

@@ -10,10 +10,10 @@ use super::rules::Rules;
 use super::users;
 use crate::Import;
 
-/// A listener's setting, the credential that it names, and the values that its clients may lack.
-const CREDENTIALS: [(&str, &str, &[&str]); 2] = [
-    ("anonymous_credential", "(anonymous clients)", &["${cn}", "${username}"]),
-    ("unverified_user_credential", "(other user names)", &["${cn}"]),
+/// A listener's setting, the credential that it names, and whether its clients have a user name.
+const CREDENTIALS: [(&str, &str, bool); 2] = [
+    ("anonymous_credential", "(anonymous clients)", false),
+    ("unverified_user_credential", "(other user names)", true),
 ];
 
 /// Returns whether any listener accepts such clients.
@@ -69,14 +69,14 @@ pub(super) fn translate(
             listener.set("auth_providers", "none", import);
         }
     }
-    for (key, name, missing) in CREDENTIALS.into_iter().filter(|_| has_rules) {
+    for (key, name, has_username) in CREDENTIALS.into_iter().filter(|_| has_rules) {
         open.iter().for_each(|listener| listener.set(key, name, import));
         // No password has a hash that consists of zeros.
         let hash = format!("$emqx-sha256$prefix$0${}", "0".repeat(64));
         import.credentials.push(ImportedCredential {
             username: Some(name.into()),
             password: Some(ImportedPassword::Hash(hash)),
-            ..rules.anonymous_credential(missing)
+            ..rules.anonymous_credential(has_username)
         });
     }
     true

@@ -1,7 +1,7 @@
 //! Reads the archive that `emqx ctl data export` writes.
 //!
 //! ```text
-//! emqx-export-…/META.hocon      the version of EMQX
+//! emqx-export-…/META.hocon      the version of EMQX, and its security profile
 //! emqx-export-…/cluster.hocon   the settings that were changed in the dashboard or with the API
 //! emqx-export-…/mnesia/TABLE    a backup of each table of the built-in database
 //! ```
@@ -32,6 +32,8 @@ const HASH_BYTES: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Archive {
     pub(super) version: String,
+    /// `legacy` or `hardened`. Releases before 6.3 do not export it.
+    pub(super) security_profile: Option<String>,
     pub(super) config: Value,
     /// The rows of each table. The first element of each row is the name of the table.
     pub(super) tables: BTreeMap<String, Vec<Term>>,
@@ -67,6 +69,7 @@ impl Archive {
         }
         Ok(Self {
             version: version.to_owned(),
+            security_profile: meta["security_profile"].as_str().map(str::to_owned),
             config: config("cluster.hocon")?,
             tables,
             other_files,

@@ -1,6 +1,8 @@
 //! Turns EMQX's chain of authenticators into providers. In both brokers, the first one that knows
 //! the client decides.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 use sluice_security::MAX_RULES;
 
@@ -14,6 +16,8 @@ use super::{database, entry_keys, http_login, precondition, token_login};
 use crate::Import;
 
 const PROVIDERS: [&str; 5] = ["basic", "x509", "jwt", "http", "database"];
+/// These mechanisms pass every client with an ordinary password on to the next authenticator.
+const WITHOUT_PASSWORDS: [&str; 3] = ["gssapi", "jwt", "scram"];
 
 struct Provider<'a> {
     name: &'static str,
@@ -21,6 +25,9 @@ struct Provider<'a> {
     settings: Settings,
     /// The ID of the listener in whose own chain it is.
     owner: Option<String>,
+    /// Names the clients that an earlier authenticator refuses in EMQX, but that would now reach this
+    /// one. It then stays off.
+    would_admit: Option<String>,
 }
 
 /// The authenticators that can be imported, in order.
@@ -42,15 +49,28 @@ impl<'a> Chain<'a> {
         let own = listeners.iter().flat_map(|listener| {
             listener.own_authenticators().into_iter().map(|config| (config, Some(listener.id())))
         });
+        let is_hardened = archive.security_profile.as_deref() == Some("hardened");
+        let mut unrefused = HashMap::new();
         for (config, owner) in global.map(|config| (config, None)).chain(own) {
-            let place = owner.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
-            match chain.provider(config, owner, &names, import) {
-                Ok(provider) => chain.providers.push(provider),
-                Err(reason) => import.stops.push(format!(
-                    "authentication with {}{place}: its clients cannot connect, and those that it \
-                     refuses reach the next authenticator: {reason}",
-                    kind(config)
-                )),
+            let kind = kind(config);
+            match chain.provider(config, owner.clone(), &names, import) {
+                Ok(provider) => {
+                    let would_admit = unrefused.get(&owner).cloned();
+                    if is_hardened && provider.name == "http" {
+                        let clients = "clients while the HTTP service is away".to_owned();
+                        unrefused.entry(owner).or_insert(clients);
+                    }
+                    chain.providers.push(Provider { would_admit, ..provider });
+                }
+                Err(reason) => {
+                    let place = owner.as_ref().map(|id| format!(" on {id}")).unwrap_or_default();
+                    import.stops.push(format!(
+                        "authentication with {kind}{place}: its clients cannot connect: {reason}"
+                    ));
+                    if !WITHOUT_PASSWORDS.contains(&text(&config["mechanism"])) {
+                        unrefused.entry(owner).or_insert(format!("clients that {kind} refuses"));
+                    }
+                }
             }
         }
         if let Some(provider) = chain.providers.iter().find(|it| it.name == "database") {
@@ -113,14 +133,28 @@ impl<'a> Chain<'a> {
         }
         let prefix = format!("authentication.{}.", kind(config));
         report_section(&prefix, config, entry_keys::AUTHENTICATOR, import);
-        Ok(Provider { name, authenticator: config, settings, owner })
+        Ok(Provider { name, authenticator: config, settings, owner, would_admit: None })
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
         self.providers.iter().any(|provider| provider.name == name)
     }
 
+    /// Whether the provider would admit clients that EMQX refuses.
+    pub(super) fn stays_off(&self, name: &str) -> bool {
+        self.providers.iter().any(|it| it.name == name && it.would_admit.is_some())
+    }
+
     pub(super) fn add_to(&self, rules: &Rules, listeners: &[Listener<'_>], import: &mut Import) {
+        import.stops.extend(self.providers.iter().filter_map(|provider| {
+            Some(format!(
+                "authentication with {}: its clients cannot connect until you set \
+                 security.mqtt.{}.enabled; unlike EMQX, it would also admit {}",
+                kind(provider.authenticator),
+                provider.name,
+                provider.would_admit.as_ref()?
+            ))
+        }));
         for listener in listeners {
             let used = self.providers.iter().filter(|provider| provider.serves(listener));
             let names: Vec<_> = used.map(|provider| provider.name).collect();
@@ -141,7 +175,7 @@ impl<'a> Chain<'a> {
             let mut settings = provider.settings.clone();
             settings.extend(provider.files(import));
             let lacks_key = provider.public_key().is_some_and(|file| file.is_err());
-            settings.push(("enabled", (!lacks_key).to_string()));
+            settings.push(("enabled", (!lacks_key && !self.stays_off(provider.name)).to_string()));
             let is_last = self.providers.last().is_some_and(|last| last.name == provider.name);
             settings.extend(match provider.name {
                 "database" => rules.database_settings(),

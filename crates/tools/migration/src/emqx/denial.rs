@@ -3,11 +3,9 @@
 
 use sluice_security::{Action, Operation, Rule};
 
-use super::rule_fields::{fields, filter, operation, translate_filter};
+use super::rule_fields::{exact_text, fields, filter, literal_filter, operation, translate_filter};
 use super::term::Term;
-
-/// EMQX's default rules deny subscriptions to exactly these filters, but allow all their topics.
-const CATCH_ALL_FILTERS: [&str; 2] = ["#", "+/#"];
+use crate::widening::covering_filter;
 
 /// Returns the condition of a well-formed rule with a single topic, and a rule that denies the
 /// topic for every QoS and retain flag. `None`: the rule keeps no client from any topic.
@@ -30,23 +28,22 @@ fn cover_topic(operation: Operation, topic: &Term) -> Option<(Operation, String)
     if text.starts_with("$share/") || text.starts_with("$queue/") {
         return None;
     }
-    let has_eq = topic.as_tuple().first().is_some_and(|tag| tag.is_atom("eq"));
-    let Some(exact) = text.strip_prefix("eq ").or(has_eq.then_some(&text)) else {
-        return Some((operation, covering_filter(&text, |_| true)));
+    let Some(exact) = exact_text(topic) else {
+        return Some((operation, without_placeholders(&text, &[])));
     };
     // With `eq`, a placeholder is plain text, and only a subscription can equal a wildcard.
-    let filter = covering_filter(exact, |filter| !filter.contains("${"));
-    if !exact.contains(['+', '#']) {
-        return Some((operation, filter));
+    let filter = without_placeholders(&exact, &["${"]);
+    match literal_filter(topic) {
+        _ if !exact.contains(['+', '#']) => Some((operation, filter)),
+        _ if operation == Operation::Publish => None,
+        Some(literal) => Some((Operation::SubscribeLiteral, literal)),
+        None => Some((Operation::Subscribe, filter)),
     }
-    let is_needed = operation != Operation::Publish && !CATCH_ALL_FILTERS.contains(&exact);
-    is_needed.then_some((Operation::Subscribe, filter))
 }
 
-/// Replaces the first unsupported level, and those after it, with `#`. A `+` would not do, because
-/// the value of a placeholder may contain slashes.
-pub(super) fn covering_filter(text: &str, is_usable: impl Fn(&String) -> bool) -> String {
-    let shortened = text.rmatch_indices('/').map(|(slash, _)| format!("{}/#", &text[..slash]));
-    let mut candidates = std::iter::once(text.to_owned()).chain(shortened).filter(is_usable);
-    candidates.find_map(|text| translate_filter(&text)).unwrap_or_else(|| "#".into())
+/// A filter that covers `text`, without these placeholders and those that Sluice lacks.
+pub(super) fn without_placeholders(text: &str, placeholders: &[&str]) -> String {
+    covering_filter(text, |candidate| {
+        translate_filter(candidate).filter(|it| !placeholders.iter().any(|name| it.contains(name)))
+    })
 }

@@ -35,6 +35,8 @@ mod values;
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
+use sluice_security::ImportedCredential;
+
 use super::{Import, ImportError, own_limits};
 use archive::Archive;
 use authentication::Chain;
@@ -77,11 +79,13 @@ fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Im
     chain.add_to(&rules, &listeners, &mut import);
     users::read(archive, &rules, &mut import);
     let has_users = !import.credentials.is_empty();
-    import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
+    let is_enabled = has_users && !chain.stays_off("basic");
+    import.settings.push(("security.mqtt.basic.enabled".into(), is_enabled.to_string()));
     let has_anonymous =
         anonymous::translate(archive, &listeners, &rules, allow_anonymous, &mut import);
     if has_users || has_anonymous {
         report_unused_rules(&rules, has_anonymous, &mut import);
+        report_widened_denials(&rules, has_anonymous, &mut import);
     }
     if chain.database_source.is_some()
         && (has_users || has_anonymous || chain.has("http") || chain.has("jwt"))
@@ -105,7 +109,7 @@ fn translate(archive: &Archive, now_s: u64, unexported: Unexported) -> Result<Im
     Ok(import)
 }
 
-/// A stored credential has only the rules for the name with which its clients log in.
+/// A stored credential allows topics only for the name with which its clients log in.
 fn report_unused_rules(rules: &Rules, has_anonymous: bool, import: &mut Import) {
     let known: HashSet<_> = import
         .credentials
@@ -119,9 +123,23 @@ fn report_unused_rules(rules: &Rules, has_anonymous: bool, import: &mut Import) 
         .collect();
     if !unused.is_empty() {
         import.stops.push(format!(
-            "topic rules for user names or client IDs without a password: {}; they neither allow \
-             nor deny topics for anonymous clients, or for built-in users with another login",
+            "topic rules for user names or client IDs without a password: {}; they allow nothing \
+             to anonymous clients, or to built-in users with another login",
             Vec::from_iter(unused).join(", ")
+        ));
+    }
+}
+
+fn report_widened_denials(rules: &Rules, has_anonymous: bool, import: &mut Import) {
+    let any = |test: fn(&ImportedCredential) -> bool| import.credentials.iter().any(test);
+    let any_username = has_anonymous || any(|credential| credential.username.is_none());
+    let any_client_id = has_anonymous || any(|credential| credential.client_id.is_none());
+    let denials = rules.describe_named_denials(any_username, any_client_id);
+    if !denials.is_empty() {
+        import.stops.push(format!(
+            "topic rules that now deny all built-in users and anonymous clients that can choose \
+             this name: {}",
+            denials.join("; ")
         ));
     }
 }

@@ -79,7 +79,7 @@ impl NameOverrides {
         if !keys.is_empty() {
             import.stops.push(format!(
                 "{}: Sluice takes these names from CONNECT, so clients without a password cannot \
-                 connect, and others can evade rules and bans (docs/migration-emqx.md)",
+                 connect, and denials for such a name apply to everybody (docs/migration-emqx.md)",
                 keys.join(", ")
             ));
         }

@@ -49,7 +49,7 @@ pub(super) fn operation(action: &Term) -> Option<Operation> {
 ///
 /// `{eq, Filter}` applies only to a subscription to exactly this filter, and so does the text
 /// `"eq Filter"`. Without wildcards and placeholders, that is equivalent to an ordinary rule.
-/// Otherwise it cannot be translated.
+/// Otherwise, see [`literal_filter`].
 pub(super) fn filter(topic: &Term) -> Option<String> {
     if topic.is_atom("all") {
         return Some("#".into());
@@ -61,6 +61,20 @@ pub(super) fn filter(topic: &Term) -> Option<String> {
     let (text, is_exact) = text.strip_prefix("eq ").map_or((&*text, is_exact), |rest| (rest, true));
     let is_literal = !text.contains("${") && !text.contains(['+', '#']);
     translate_filter(text).filter(|_| is_literal || !is_exact)
+}
+
+/// The filter of `{eq, Filter}` or `"eq Filter"`.
+pub(super) fn exact_text(topic: &Term) -> Option<String> {
+    let text = topic.as_tuple().last().unwrap_or(topic).as_text()?;
+    let has_eq = topic.as_tuple().first().is_some_and(|tag| tag.is_atom("eq"));
+    text.strip_prefix("eq ").or(has_eq.then_some(&text)).map(str::to_owned)
+}
+
+/// The filter of an exact topic with wildcards, which only a subscription can equal.
+pub(super) fn literal_filter(topic: &Term) -> Option<String> {
+    let text =
+        exact_text(topic).filter(|text| text.contains(['+', '#']) && !text.contains("${"))?;
+    translate_filter(&text)
 }
 
 /// Renames the placeholders. `None`: one of them is not supported, or the filter is invalid.

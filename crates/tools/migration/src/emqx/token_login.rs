@@ -19,6 +19,14 @@ pub(super) fn settings(config: &Value, import: &mut Import) -> Result<Settings, 
     let acl = config["acl_claim_name"].as_str().unwrap_or("acl");
     let mut settings = vec![("acl-claim", acl.into())];
     add_claims(&config["verify_claims"], &mut settings)?;
+    if settings.iter().all(|(key, _)| *key != "audience") {
+        settings.push(("audience", "*".into()));
+        import.notes.push(
+            "authentication with jwt: as in EMQX, tokens for any audience are accepted; name yours \
+             in security.mqtt.jwt.audience"
+                .into(),
+        );
+    }
     if config["use_jwks"] == "true" {
         let seconds = number(&config["refresh_interval"]).unwrap_or(300);
         let option = "authentication.jwt.refresh_interval";

@@ -160,22 +160,38 @@ impl PasswordSettings<'_> {
 /// Adds the banned clients, skipping bans that have expired by `now_s`.
 pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     let rows = ["emqx_banned", "emqx_banned_rules"].into_iter().flat_map(|name| archive.rows(name));
-    let client_id_is_username = NameOverrides::read(&archive.config).client_id_is_username;
+    let names = NameOverrides::read(&archive.config);
+    let replaced = names.replaced();
     for row in rows {
         // `Until` is the last field of the row; see `block`.
         let until = row.as_tuple().get(5).and_then(Term::as_integer);
         if until.is_some_and(|until_s| until_s <= now_s.into()) {
             continue;
         }
-        match block(row, until, client_id_is_username) {
-            Some(block) => import.blocks.push(block),
-            None => {
-                let subject = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
-                import.stops.push(format!(
-                    "banned {subject}: these clients can connect again; use a firewall"
-                ));
+        let problem = match block(row, until, names.client_id_is_username) {
+            None => "Sluice has no such block",
+            Some(block) if blocked_name(&block).is_some_and(|name| replaced.contains(&name)) => {
+                "clients can choose another name in Sluice, but could not in EMQX"
             }
-        }
+            Some(block) => {
+                import.blocks.push(block);
+                continue;
+            }
+        };
+        let subject = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
+        import.lifted_denials.push(format!(
+            "banned {subject}: {problem}; keep these clients out in another way, such as with a \
+             firewall, and export without the ban"
+        ));
+    }
+}
+
+/// The placeholder for the name that a block is about.
+fn blocked_name(block: &Block) -> Option<&'static str> {
+    match (block.kind, block.target) {
+        (BlockType::ClientId, _) | (_, Some(MatchTarget::ByClientId)) => Some("${clientId}"),
+        (BlockType::Username, _) | (_, Some(MatchTarget::ByUsername)) => Some("${username}"),
+        _ => None,
     }
 }
 

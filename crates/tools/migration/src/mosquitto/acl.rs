@@ -8,9 +8,10 @@ use sluice_user_files::INVALID;
 
 use super::acl_entry::{AclEntry, Permission};
 use super::go_auth_rules;
-use super::narrowing::usable_filter;
+use super::narrowing::{shared_denial, usable_filter};
 use super::text_file::read_text;
-use crate::ImportError;
+use crate::widening::DollarRoots;
+use crate::{Import, ImportError};
 
 /// A regular expression that allows every subscription with a wildcard. It allows no messages,
 /// because topic names cannot contain wildcards.
@@ -47,30 +48,51 @@ impl Acl {
     pub(super) fn read(
         path: &Path,
         dialect: Dialect,
-        stops: &mut Vec<String>,
+        import: &mut Import,
     ) -> Result<Self, ImportError> {
         let mut acl = Self::new(dialect);
         let mut user = None;
         for (line, text) in (1..).zip(read_text(path)?.lines()) {
-            let report = |effect| stops.push(format!("{}:{line}: {effect}", path.display()));
+            let location = || format!("{}:{line}", path.display());
+            let report = |effect| import.stops.push(format!("{}: {effect}", location()));
             let added = acl.add(text, &mut user, report);
-            added.map_err(|problem| ImportError::Line { path: path.into(), line, problem })?;
+            let shared =
+                added.map_err(|problem| ImportError::Line { path: path.into(), line, problem })?;
+            import.lifted_denials.extend(shared.map(|filter| shared_denial(&location(), filter)));
+        }
+        if dialect == Dialect::GoAuth {
+            acl.extend_denials();
         }
         // No client can have such a name.
         acl.users.retain(|name, _| !name.contains(INVALID));
         Ok(acl)
     }
 
-    /// Adds one line. `user` is the name in the last `user` line.
-    fn add(
+    /// In go-auth, a wildcard also denies the topics that start with `$`.
+    fn extend_denials(&mut self) {
+        let is_denial = |entry: &&AclEntry| entry.permission == Permission::Deny;
+        let mut roots = DollarRoots::default();
+        let entries = self.users.values().flatten().chain(&self.patterns);
+        entries.filter(|entry| !is_denial(entry)).for_each(|entry| roots.add(&entry.filter));
+        for list in self.users.values_mut().chain([&mut self.patterns]) {
+            let denials = list.iter().filter(is_denial);
+            let copies = Vec::from_iter(denials.flat_map(|entry| roots.copies_of(&entry.filter)));
+            let permission = Permission::Deny;
+            list.extend(copies.into_iter().map(|filter| AclEntry { permission, filter }));
+        }
+    }
+
+    /// Adds one line. `user` is the name in the last `user` line. Returns the filter if the line
+    /// denies shared subscriptions, and is left out.
+    fn add<'a>(
         &mut self,
-        line: &str,
+        line: &'a str,
         user: &mut Option<String>,
         mut report: impl FnMut(String),
-    ) -> Result<(), String> {
+    ) -> Result<Option<&'a str>, String> {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
-            return Ok(());
+            return Ok(None);
         }
         let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
         let entries = match (key, user.as_ref()) {
@@ -79,7 +101,7 @@ impl Acl {
             }
             ("user", _) => {
                 self.users.entry(user.insert(value.trim().into()).clone()).or_default();
-                return Ok(());
+                return Ok(None);
             }
             ("topic", Some(name)) => self.users.entry(name.clone()).or_default(),
             ("topic", None) if self.dialect == Dialect::Mosquitto => &mut self.anonymous,
@@ -100,12 +122,14 @@ impl Acl {
             }
             _ => parse_entry(value.trim(), self.dialect, &mut report)?,
         };
-        // The topics of messages never have this prefix.
-        if !filter.starts_with("$share/") {
-            let filter = usable_filter(filter, permission == Permission::Deny, report);
-            entries.extend(filter.map(|filter| AclEntry { permission, filter }));
+        let denies = permission == Permission::Deny;
+        if filter.starts_with("$share/") {
+            // The topics of messages never have this prefix, and only go-auth checks subscriptions.
+            return Ok((denies && self.dialect == Dialect::GoAuth).then_some(filter));
         }
-        Ok(())
+        let filter = usable_filter(filter, denies, report);
+        entries.extend(filter.map(|filter| AclEntry { permission, filter }));
+        Ok(None)
     }
 
     pub(super) fn users(&self) -> impl Iterator<Item = &str> {
@@ -205,7 +229,7 @@ mod tests {
 
     fn parse(text: &str) -> Result<Acl, String> {
         let (mut acl, mut user) = (Acl::new(Dialect::Mosquitto), None);
-        text.lines().try_for_each(|line| acl.add(line, &mut user, drop)).map(|()| acl)
+        text.lines().try_for_each(|line| acl.add(line, &mut user, drop).map(drop)).map(|()| acl)
     }
 
     fn rules(acl: &Acl, username: &str) -> Vec<(Action, Operation, String)> {

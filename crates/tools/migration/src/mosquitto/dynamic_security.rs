@@ -10,7 +10,7 @@ use sluice_security::definition::parse_json;
 use sluice_security::{Action, Operation, Rule};
 use sluice_user_files::INVALID;
 
-use super::narrowing::usable_filter;
+use super::narrowing::{shared_denial, usable_filter};
 use super::text_file::read_text;
 use crate::{Import, ImportError};
 
@@ -135,8 +135,11 @@ impl DynamicSecurity {
             )
         }));
         for (name, role) in &mut security.roles {
-            let locate = |text: &str| format!("{}: role {name:?}: {text}", path.display());
+            let location = format!("{}: role {name:?}", path.display());
+            let locate = |text: &str| format!("{location}: {text}");
             import.notes.extend(role.differences().map(locate));
+            let shared = role.acls.iter().filter(|entry| entry.denies_shared_subscriptions());
+            import.lifted_denials.extend(shared.map(|it| shared_denial(&location, &it.topic)));
             role.acls.retain(|entry| {
                 entry.type_index().is_some()
                     && !entry.topic.is_empty()
@@ -305,6 +308,13 @@ impl Role {
 impl Entry {
     fn type_index(&self) -> Option<usize> {
         ENTRY_TYPES.iter().position(|(name, _)| name.eq_ignore_ascii_case(&self.acltype))
+    }
+
+    fn denies_shared_subscriptions(&self) -> bool {
+        let is_for_subscribe = self.type_index().is_some_and(|index| {
+            matches!(ENTRY_TYPES[index].1, Operation::Subscribe | Operation::SubscribeLiteral)
+        });
+        is_for_subscribe && !self.allow && self.topic.starts_with("$share/")
     }
 
     fn is_for_unsubscribe(&self) -> bool {

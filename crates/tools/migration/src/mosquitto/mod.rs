@@ -86,7 +86,7 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     bridges.iter().for_each(|bridge| bridge.add_to(&mut import));
     limits::set_queue_limit(&config, &mut import);
     own_limits::report(&mut import);
-    users::note_refused_client_ids(&mut import);
+    users::note_affected_client_ids(&mut import);
     import.notes.extend(paths.notes());
     // Several listeners can use the same file.
     import.remove_repeated_lines();

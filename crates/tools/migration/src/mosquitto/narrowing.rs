@@ -3,6 +3,8 @@
 use sluice_security::{Action, AuthRules, Operation, Rule};
 use sluice_user_files::INVALID;
 
+use crate::widening::covering_filter;
+
 /// Mosquitto reads `${…}` literally, but Sluice would read it as a placeholder.
 fn problem(filter: &str) -> Option<String> {
     if filter.contains("${") {
@@ -28,10 +30,17 @@ pub(super) fn usable_filter(
         report(format!("the clients of this rule cannot use its topics: {reason}"));
         return None;
     }
-    let mut shortened = filter.rmatch_indices('/').map(|(at, _)| format!("{}/#", &filter[..at]));
-    let wider = shortened.find(|wider| problem(wider).is_none()).unwrap_or_else(|| "#".into());
+    let wider = covering_filter(filter, |wider| problem(wider).is_none().then(|| wider.into()));
     report(format!("the clients of this rule are denied all of {wider}: {reason}"));
     Some(wider)
+}
+
+/// Sluice's rules do not tell a shared subscription from a plain one.
+pub(super) fn shared_denial(location: &str, filter: &str) -> String {
+    format!(
+        "{location}: the rule denies only the shared subscriptions {filter}; in a copy of the file, \
+         deny the filter without $share/GROUP/, or delete the rule"
+    )
 }
 
 /// Keeps as many rules as a credential can hold. The first match decides, and no match denies, so

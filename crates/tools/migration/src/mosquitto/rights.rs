@@ -8,6 +8,7 @@ use sluice_security::{Action, AuthRules, Operation, Rule};
 use super::access::Access;
 use super::acl::{Acl, Dialect};
 use super::dynamic_security::{Client, DynamicSecurity, all_topics};
+use crate::widening::DollarRoots;
 use crate::{Import, ImportError};
 
 pub(super) struct Rights {
@@ -21,8 +22,8 @@ impl Rights {
         Ok(Self {
             plugin: plugin_file.map(|path| DynamicSecurity::read(path, import)).transpose()?,
             acl: match (&access.acl_file, &access.go_auth) {
-                (Some(file), _) => Some(Acl::read(file, Dialect::Mosquitto, &mut import.stops)?),
-                (None, Some(plugin)) => plugin.acl(&mut import.stops)?,
+                (Some(file), _) => Some(Acl::read(file, Dialect::Mosquitto, import)?),
+                (None, Some(plugin)) => plugin.acl(import)?,
                 (None, None) => None,
             },
         })
@@ -79,6 +80,11 @@ impl Rights {
                 topics.iter().map(|filter| rule(Action::Allow, Operation::Subscribe, filter)),
             );
         }
+        // In the plugin's patterns for subscriptions, a wildcard also matches a level with `$`.
+        let rules = rules.into_iter().map(|rule| ((), rule)).collect();
+        let is_pattern = |(): &(), rule: &Rule| rule.operation == Operation::Subscribe;
+        let rules = DollarRoots::default().extend_denials(rules, is_pattern);
+        let rules = rules.into_iter().map(|((), rule)| rule).collect();
         AuthRules { rules: Some(with_receive_rules_first(rules)), ..AuthRules::default() }
     }
 }

@@ -12,8 +12,8 @@ use super::realm::Realm;
 use crate::{Import, ImportError};
 
 /// Such an ID would add levels or wildcards to the rule's topic filter.
-const CLIENT_ID_NOTE: &str =
-    "Sluice refuses client IDs with /, + or # if a rule contains the client ID (%c in Mosquitto)";
+const CLIENT_ID_NOTE: &str = "for a client ID with /, + or #, a rule with %c allows nothing, and a \
+                              denial with %c applies to more topics";
 
 /// The imported users and how they log in. Used to find the owner of each imported session: the
 /// user or certificate that may resume the session.
@@ -172,11 +172,11 @@ fn adapt_to_rules(has_database: bool, import: &mut Import) {
 }
 
 /// Names the clients that are known to be affected by the note on client IDs.
-pub(super) fn note_refused_client_ids(import: &mut Import) {
+pub(super) fn note_affected_client_ids(import: &mut Import) {
     let ids = import.sessions.iter().map(|session| session.client_id.as_str());
-    let refused: Vec<&str> = ids.filter(|id| id.contains(['/', '+', '#'])).collect();
-    if !refused.is_empty() && import.notes.iter().any(|note| note == CLIENT_ID_NOTE) {
-        import.stops.push(format!("{CLIENT_ID_NOTE}: {}", refused.join(", ")));
+    let affected: Vec<&str> = ids.filter(|id| id.contains(['/', '+', '#'])).collect();
+    if !affected.is_empty() && import.notes.iter().any(|note| note == CLIENT_ID_NOTE) {
+        import.stops.push(format!("{CLIENT_ID_NOTE}: {}", affected.join(", ")));
     }
 }
 

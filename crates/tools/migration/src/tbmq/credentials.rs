@@ -110,6 +110,8 @@ struct Skipped {
     missing_hashes: Vec<String>,
     /// One note for each invalid credential.
     invalid: Vec<String>,
+    /// The names of those that are for certificates.
+    certificates: Vec<String>,
 }
 
 impl Skipped {
@@ -122,6 +124,16 @@ impl Skipped {
             ));
         }
         import.stops.extend(self.invalid);
+        // An expression, or the name of an intermediate CA, may match the same certificates.
+        let mut imported = import.other_credentials.iter().map(|draft| &draft.value);
+        if imported.any(|value| matches!(value, CredentialValue::Certificate(_))) {
+            import.lifted_denials.extend(self.certificates.iter().map(|name| {
+                format!(
+                    "credential {name}: without it, its clients may get the topics of another \
+                     certificate credential; correct it in TBMQ, or in the file for --credentials"
+                )
+            }));
+        }
     }
 }
 
@@ -138,7 +150,9 @@ fn add(credential: TbmqCredential, import: &mut Import, skipped: &mut Skipped) {
         "SCRAM" => credential.scram().map(|draft| import.other_credentials.push(draft)),
         // TBMQ 2.1 and earlier call this type `SSL`.
         "X_509" | "SSL" => {
-            credential.certificate().map(|draft| import.other_credentials.push(draft))
+            let draft = credential.certificate();
+            skipped.certificates.extend(draft.is_err().then(|| name.clone()));
+            draft.map(|draft| import.other_credentials.push(draft))
         }
         other => Err(format!("unknown type {other}")),
     };

@@ -61,7 +61,10 @@ fn read_all_but_credentials(
         let Some(block) = block.translate(now_s) else { continue };
         match block.invalid_reason() {
             None => import.blocks.push(block),
-            Some(problem) => import.notes.push(format!("blocked client: {problem}; not imported")),
+            Some(problem) => import.lifted_denials.push(format!(
+                "blocked client {:?}: {problem}; replace this block in TBMQ",
+                block.value
+            )),
         }
     }
     let mut binary_topics = Vec::new();
@@ -226,14 +229,18 @@ fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<S
 fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     let providers = enabled_providers(api, import)?;
     let mut set = |key: &str, value: String| import.settings.push((key.to_owned(), value));
-    // TBMQ accepts anonymous clients if no provider is enabled. SCRAM does not count, because it
-    // applies only to clients that request it.
-    let allows_anonymous = providers.iter().all(|kind| kind == "SCRAM");
+    let allows_anonymous = providers.is_empty();
     set("security.allow-anonymous", allows_anonymous.to_string());
     if allows_anonymous {
         import.notes.push(
             "anonymous access: TBMQ accepts clients without credentials, so the settings above \
              do, too"
+                .into(),
+        );
+    } else if providers.iter().all(|kind| kind == "SCRAM") {
+        import.stops.push(
+            "anonymous access: clients without SCRAM are refused, as since TBMQ 2.4.2; earlier \
+             releases accept them, and so does security.allow-anonymous"
                 .into(),
         );
     }

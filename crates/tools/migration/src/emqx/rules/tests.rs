@@ -1,6 +1,9 @@
 use serde_json::json;
 
+use super::Name::{Any, Fixed, Missing};
+use super::translation::translate;
 use super::*;
+use crate::emqx::term;
 
 fn read(rules: &str, no_match: &str) -> (Rules, Vec<String>) {
     let sources = json!([{ "type": "file", "enable": "true", "rules": rules },
@@ -36,15 +39,17 @@ fn rules_keep_their_order() {
                {deny, all}."##,
         "allow",
     );
-    let others = ["Deny All #", "Deny Publish y", "Deny All #", "Allow All #"];
-    assert_eq!(shown(rules.for_client(None, Some("b"))), others);
-    let user_rules = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
-    assert_eq!(shown(rules.for_client(Some("a"), None)), [&user_rules[..], &others].concat());
-    assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
+    let others =
+        ["Deny All #", "Deny SubscribeLiteral #", "Deny Publish y", "Deny All #", "Allow All #"];
+    assert_eq!(shown(rules.for_client(Any, Fixed("b"))), others);
+    let user_rules =
+        ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}", "Deny Publish x"];
+    assert_eq!(shown(rules.for_client(Fixed("a"), Any)), [&user_rules[..], &others].concat());
+    assert_eq!(shown(rules.for_client(Any, Fixed("c")))[0], "Deny Publish x");
     let [skipped, widened] = &notes[..] else { panic!("{notes:?}") };
-    assert!(skipped.contains(r##": {deny, all, subscribe, {eq, "#"}}; {allow"##), "{skipped}");
+    assert!(skipped.contains(": {allow, all, publish"), "{skipped}");
     assert!(widened.contains(r#"{ipaddr, "10.0.0.0/8"}, all, all}; {deny"#), "{widened}");
-    assert_eq!(notes.concat().matches("; ").count(), 2, "{notes:?}");
+    assert_eq!(notes.concat().matches("; ").count(), 1, "{notes:?}");
 }
 
 #[test]
@@ -59,13 +64,13 @@ fn an_unsupported_deny_rule_still_denies() {
         (r#"{'or', [{user, "guest"}, {zone, "z"}]}, all, all"#, "All #", false),
         (r#"{user, "guest"}, {publish, [{retain, true}]}, ["a/+"]"#, "Publish a/+", true),
         (r#"all, all, ["a/${clientid}/${zone}/b"]"#, "All a/${clientId}/#", false),
-        (r#"all, all, ["eq a/+"]"#, "Subscribe a/+", false),
+        (r#"all, all, ["eq a/+"]"#, "SubscribeLiteral a/+", false),
         (r#"all, all, [{eq, "a/${username}"}]"#, "All a/#", false),
     ] {
         let (rules, _) = read(&format!("{{deny, {fields}}}."), "allow");
         let expected = [&format!("Deny {denial}"), "Allow All #"];
-        assert_eq!(shown(rules.for_client(Some("guest"), None)), expected, "{fields}");
-        assert_eq!(rules.for_client(Some("pump"), None).is_none(), spares_others, "{fields}");
+        assert_eq!(shown(rules.for_client(Fixed("guest"), Any)), expected, "{fields}");
+        assert_eq!(rules.for_client(Fixed("pump"), Any).is_none(), spares_others, "{fields}");
     }
 }
 
@@ -83,7 +88,7 @@ fn rules_of_pump(mut config: Value) -> (Vec<String>, Vec<String>) {
     config["authorization"] = json!({ "no_match": "deny", "sources": sources });
     let archive = Archive { config, ..Archive::default() };
     let (rules, notes) = read_archive(&archive);
-    (shown(rules.for_client(Some("pump"), None)), notes)
+    (shown(rules.for_client(Fixed("pump"), Any)), notes)
 }
 
 #[test]
@@ -93,7 +98,7 @@ fn rules_for_client_ids_use_the_user_name_if_it_replaces_the_client_id() {
 
     let mqtt = json!({ "use_username_as_clientid": "false", "peer_cert_as_clientid": "disabled" });
     let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt }));
-    assert_eq!(rules, ["Allow All c/${clientId}", "Allow All u/${username}"]);
+    assert_eq!(rules, ["Deny All x", "Allow All c/${clientId}", "Allow All u/${username}"]);
 }
 
 #[test]
@@ -104,7 +109,7 @@ fn allow_rules_with_a_forgeable_placeholder_are_not_imported() {
         json!({ "zones": { "a": { "mqtt": { "use_username_as_clientid": "true" } } } }),
     ] {
         let (rules, notes) = rules_of_pump(config);
-        assert_eq!(rules, ["Allow All u/${username}"]);
+        assert_eq!(rules, ["Deny All x", "Allow All u/${username}"]);
         assert!(notes.concat().contains("c/${clientId}"), "{notes:?}");
     }
     let authenticator = json!({
@@ -114,7 +119,7 @@ fn allow_rules_with_a_forgeable_placeholder_are_not_imported() {
     });
     let mqtt = json!({ "peer_cert_as_username": "cn" });
     let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt, "authentication": [authenticator] }));
-    assert_eq!(rules, ["Allow All c/${clientId}"]);
+    assert_eq!(rules, ["Deny All x", "Allow All c/${clientId}"]);
 }
 
 /// The external source may deny any topic before EMQX reaches later rules or `no_match`.
@@ -127,8 +132,8 @@ fn only_rules_before_an_external_source_allow_topics() {
     ]);
     for no_match in ["allow", "deny"] {
         let (rules, notes) = read_sources(&sources, no_match);
-        assert_eq!(shown(rules.for_client(Some("a"), None)), ["Allow All a"]);
-        assert!(shown(rules.for_client(Some("b"), None)).is_empty());
+        assert_eq!(shown(rules.for_client(Fixed("a"), Any)), ["Allow All a"]);
+        assert!(shown(rules.for_client(Fixed("b"), Any)).is_empty());
         assert!(rules.restricts_anonymous_clients());
         assert_eq!(notes.len(), 1, "{notes:?}");
         assert!(notes[0].contains("mysql"), "{notes:?}");
@@ -140,8 +145,8 @@ fn anonymous_clients_are_restricted_only_if_topics_are_denied_to_them() {
     let rules = "{allow, all}.";
     assert!(!read(rules, "allow").0.restricts_anonymous_clients());
     assert!(read("", "deny").0.restricts_anonymous_clients());
-    let open = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
-    assert!(!open.restricts_anonymous_clients() && open.for_client(Some("a"), None).is_some());
+    let named = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
+    assert!(named.restricts_anonymous_clients() && named.for_client(Missing, Any).is_none());
 }
 
 #[test]
@@ -173,15 +178,20 @@ fn a_row_in_an_unknown_format_restricts_anonymous_clients() {
 }
 
 #[test]
-fn the_default_rules_of_emqx_do_not_restrict_anonymous_clients() {
+fn the_default_rules_of_emqx_restrict_anonymous_clients() {
     let rules = r##"{allow, {username, {re, "^dashboard$"}}, subscribe, ["$SYS/#"]}.
             {allow, {ipaddr, "127.0.0.1"}, all, ["$SYS/#", "#"]}.
             {deny, all, subscribe, ["$SYS/#", {eq, "#"}, {eq, "+/#"}]}.
             {allow, all}."##;
     let (rules, _) = read(rules, "deny");
-    assert!(!rules.restricts_anonymous_clients());
-    let expected = ["Deny Subscribe $SYS/#", "Allow All #"];
-    assert_eq!(shown(rules.for_client(Some("pump"), None)), expected);
+    assert!(rules.restricts_anonymous_clients());
+    let expected = [
+        "Deny Subscribe $SYS/#",
+        "Deny SubscribeLiteral #",
+        "Deny SubscribeLiteral +/#",
+        "Allow All #",
+    ];
+    assert_eq!(shown(rules.for_client(Fixed("pump"), Any)), expected);
 }
 
 #[test]
@@ -191,7 +201,7 @@ fn a_damaged_deny_rule_denies_all_topics() {
             let mut fields = ["deny", "all", "publish", r#"["a"]"#];
             fields[field] = mistake;
             let (rules, notes) = read(&format!("{{{}}}.", fields.join(", ")), "allow");
-            assert_eq!(shown(rules.for_client(Some("u"), None))[0], "Deny All #", "{fields:?}");
+            assert_eq!(shown(rules.for_client(Fixed("u"), Any))[0], "Deny All #", "{fields:?}");
             assert!(notes[0].contains("cannot be read"), "{notes:?}");
         }
     }
@@ -219,7 +229,7 @@ fn rare_syntax_costs_only_its_rule_and_lifts_no_denial() {
         let text = format!(r#"{{allow, all, all, ["1"]}}. {rule} {{allow, all, all, ["2"]}}."#);
         let (rules, stops) = read(&text, "deny");
         let expected = [&["Allow All 1"][..], expected.as_slice(), &["Allow All 2"][..]].concat();
-        assert_eq!(shown(rules.for_client(Some("u"), None)), expected, "{rule}");
+        assert_eq!(shown(rules.for_client(Fixed("u"), Any)), expected, "{rule}");
         assert_eq!(stops.len(), reports, "{stops:?}");
     }
 }

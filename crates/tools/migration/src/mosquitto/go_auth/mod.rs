@@ -152,21 +152,21 @@ impl GoAuth {
     }
 
     /// The rules that are not in a database. `None`: all topics are allowed.
-    pub(super) fn acl(&self, stops: &mut Vec<String>) -> Result<Option<Acl>, ImportError> {
+    pub(super) fn acl(&self, import: &mut Import) -> Result<Option<Acl>, ImportError> {
         if self.allows_all_topics() {
             return Ok(None);
         }
         let Some(file) = self.file("acl_path").filter(|_| self.checks(FILES, "acl")) else {
             return Ok(Some(Acl::new(self.1)));
         };
-        let mut acl = Acl::read(file, self.1, stops)?;
+        let mut acl = Acl::read(file, self.1, import)?;
         if let Some(file) = self.file("password_path") {
             let users = self.read_passwords(file, &mut Import::default())?;
             if !self.is_auth_plug() {
                 // go-auth skips the sections of other users, even if another backend knows them.
                 acl.users.retain(|name, _| users.contains_key(name));
             } else if let Some(glob) = self.get("superusers") {
-                auth_plug::add_superusers(glob, users.keys(), &mut acl, stops);
+                auth_plug::add_superusers(glob, users.keys(), &mut acl, &mut import.stops);
             }
         }
         Ok(Some(acl))
