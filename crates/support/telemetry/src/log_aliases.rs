@@ -30,7 +30,6 @@ const ALIASES: &[(&str, &str)] = &[
     ("sluice_security::hashing::threads", "sluice_security::passwords::hashing::threads"),
     ("sluice_security::management", "sluice_accounts::first_start"),
     ("sluice_security::open_access", "sluice_security::provisioning::open_access"),
-    ("sluice_security::open_access_defaults", "sluice_security::providers::missing_rules"),
     ("sluice_security::provider_selection", "sluice_security::providers::selection"),
     ("sluice_server::history", "sluice_events::history"),
     ("sluice_server::history::event_list", "sluice_events::history::event_list"),
