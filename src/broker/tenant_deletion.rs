@@ -9,6 +9,7 @@ use std::time::Duration;
 use sluice_accounts::Accounts;
 use sluice_mqtt::mount::tenant_of_group;
 use sluice_security::Security;
+use sluice_server::integrations::Integrations;
 use sluice_session::{DelayedScheduler, Sessions};
 use sluice_storage::Peers;
 use sluice_telemetry::{Throttle, drop_stats, fail_point};
@@ -27,6 +28,7 @@ pub(super) struct TenantDeletion {
     accounts: Arc<Accounts>,
     sessions: Sessions,
     delayed: Arc<DelayedScheduler>,
+    integrations: Arc<Integrations>,
 }
 
 impl TenantDeletion {
@@ -36,6 +38,7 @@ impl TenantDeletion {
             accounts: Arc::clone(node.accounts()),
             sessions: node.sessions(),
             delayed: Arc::clone(node.delayed()),
+            integrations: Arc::clone(node.integrations()),
         }
     }
 
@@ -81,6 +84,8 @@ impl TenantDeletion {
             tokio::task::yield_now().await;
         }
         data.wait_until_routed().await?;
+        data.erase_messages(name).await?;
+        self.integrations.dead_letters().delete_erased().await?;
         data.remove_retained(mount).await?;
         data.wait_for_groups(name).await?;
         for share in self.sessions.shares().all() {

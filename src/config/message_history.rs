@@ -19,6 +19,12 @@ pub(super) fn read(r: &mut Reader<'_>, log_volume_bytes: Option<u64>) -> History
     let excluded: Vec<_> = items(r.text(EXCLUDED).unwrap_or_default()).map(String::from).collect();
     r.checked(EXCLUDED, HistoryPolicy::check_excluded(&excluded));
     let max_age_ms = max_age.as_millis() as u64;
-    let policy = HistoryPolicy { enabled: enabled == Some(true), max_age_ms, max_bytes, excluded };
+    let policy = HistoryPolicy {
+        enabled: enabled == Some(true),
+        max_age_ms,
+        max_bytes,
+        excluded,
+        ..HistoryPolicy::default()
+    };
     HistoryConfig { policy, is_fixed: enabled.is_some() }
 }

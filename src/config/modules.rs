@@ -273,6 +273,7 @@ fn delivery(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_delivery::D
             0..=65_535,
         ),
         outgoing_rate: r.flag("mqtt.rate-limits.outgoing-publish.enabled").then_some(outgoing_rate),
+        erasures: Default::default(),
     }
 }
 

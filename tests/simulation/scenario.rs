@@ -144,7 +144,7 @@ impl Scenario {
         let (enabled, is_tiny) = (seed % 4 != 3, seed % 4 == 2);
         let (max_age_ms, max_bytes) =
             if is_tiny { (10_000, 64 << 10) } else { (1_200_000, 32 << 20) };
-        let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded: Vec::new() };
+        let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, ..HistoryPolicy::default() };
         self.config.message_history = HistoryConfig { policy, is_fixed: true };
         // The in-memory engine has no history.
         self.keeps_all_messages = enabled && !is_tiny && self.storage_kind != StorageKind::Memory;

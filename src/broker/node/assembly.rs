@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_accounts::Accounts;
-use sluice_delivery::SessionHandles;
+use sluice_delivery::{DeliveryConfig, SessionHandles};
 use sluice_events::history::History;
 use sluice_events::system_topics::SystemTopics;
 use sluice_limits::WILL_GRACE_MS;
@@ -20,7 +20,7 @@ use sluice_server::integrations::Integrations;
 use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
-    BoxFuture, Committed, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
+    BoxFuture, Committed, Erasures, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
     StorageError, Stores, TableObserver, TokenBucket,
 };
 use tokio::task::JoinHandle;
@@ -109,8 +109,9 @@ impl Node {
         let accounts =
             Accounts::new(config.accounts.clone(), &security, Arc::clone(&stores.tables));
         // `security` loads the settings table. Each observer passes the rows on to the next.
-        let history_setting =
-            HistorySetting::new(config.message_history.clone(), &stores.history, &stores.tables);
+        let (erasures, mut history_config) = (Erasures::default(), config.message_history.clone());
+        history_config.policy.erasures = erasures.clone();
+        let history_setting = HistorySetting::new(history_config, &stores.history, &stores.tables);
         let only_public = config.integrations.only_public_addresses;
         let webhook = WebhookChoice::new(config.problems.webhook.clone(), only_public);
         let schemas = Schemas::new(&stores.tables);
@@ -121,6 +122,7 @@ impl Node {
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
             Arc::clone(&history_setting) as _,
+            Arc::new(erasures.clone()),
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
             schemas,
@@ -131,7 +133,13 @@ impl Node {
         security.load(accounts.settings_reader(), Arc::clone(&incomplete_marker) as _)?;
         history_setting.activate();
         let sessions = Sessions::new(session_dependencies(
-            config, stores, &routing, router, &security, rules, history,
+            config,
+            stores,
+            &routing,
+            router,
+            &security,
+            rules,
+            (history, erasures),
         ));
         let integrations = Integrations::load(
             &sessions,
@@ -335,7 +343,7 @@ fn session_dependencies(
     router: Router,
     security: &Arc<Security>,
     rules: Arc<RuleStore>,
-    history: Arc<History>,
+    (history, erasures): (Arc<History>, Erasures),
 ) -> Dependencies {
     let storage = &config.storage;
     let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
@@ -343,7 +351,10 @@ fn session_dependencies(
         application_ttls.into_iter().flatten().fold(storage.device_message_ttl, Duration::max);
     Dependencies {
         config: config.session.clone(),
-        delivery: Arc::new(config.delivery.clone()),
+        delivery: Arc::new(DeliveryConfig {
+            erasures: erasures.clone(),
+            ..config.delivery.clone()
+        }),
         node: NodeId(Arc::clone(&config.service.id)),
         log: Arc::clone(&stores.log),
         tables: Arc::clone(&stores.tables),
@@ -354,6 +365,7 @@ fn session_dependencies(
         router,
         live_messages: Arc::clone(&routing.live_messages),
         history,
+        erasures,
         journal: stores.facts.journal().clone(),
         delayed: Arc::clone(&routing.delayed),
         message_history: Arc::clone(&stores.history),

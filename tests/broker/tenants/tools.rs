@@ -80,6 +80,8 @@ fn no_backlog_is_republished_to_a_later_tenant() {
     republish(&operator, "acme2/in", "copy", false);
     device.publish("in", "old", 1);
     let preview = ctl("tenants delete acme --yes");
+    Client::connect(&broker, &Connect::v5("backend")).publish("acme/in", "between", 1);
+    broker.settle();
     let mut device = add_tenant(&broker, &operator, "acme");
     device.publish("in", "new", 1);
     for path in paths {

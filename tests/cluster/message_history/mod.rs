@@ -19,7 +19,12 @@ const BURST: u32 = 1600;
 const LOG: LogId = Topic::Publish.partition(0);
 
 fn policy() -> HistoryPolicy {
-    HistoryPolicy { enabled: true, max_age_ms: 120_000, max_bytes: 64 << 20, excluded: Vec::new() }
+    HistoryPolicy {
+        enabled: true,
+        max_age_ms: 120_000,
+        max_bytes: 64 << 20,
+        ..HistoryPolicy::default()
+    }
 }
 
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {

@@ -188,7 +188,13 @@ mod tests {
     fn a_reader_at_the_oldest_bookmark_has_a_head_start() {
         for (max_age_ms, max_bytes) in [(160, u64::MAX), (u64::MAX, 1600)] {
             let (enabled, excluded) = (true, Vec::new());
-            let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded };
+            let policy = HistoryPolicy {
+                enabled,
+                max_age_ms,
+                max_bytes,
+                excluded,
+                ..HistoryPolicy::default()
+            };
             let start_ms = bookmarks(30).kept(&policy, 300).oldest().unwrap().at_ms;
             assert_eq!(bookmarks(32).stored(&policy, 320).oldest().unwrap().at_ms, start_ms);
             assert!(bookmarks(33).stored(&policy, 330).oldest().unwrap().at_ms > start_ms);
@@ -199,7 +205,8 @@ mod tests {
     fn the_stricter_limit_decides_and_the_newest_bookmark_always_stays() {
         let all = bookmarks(5);
         let oldest_ms = |enabled, max_age_ms, max_bytes| {
-            let policy = HistoryPolicy { enabled, max_age_ms, max_bytes, excluded: Vec::new() };
+            let policy =
+                HistoryPolicy { enabled, max_age_ms, max_bytes, ..HistoryPolicy::default() };
             all.kept(&policy, 55).oldest().unwrap().at_ms
         };
         assert_eq!(oldest_ms(true, 99, 999), 10);

@@ -205,8 +205,9 @@ impl Messages {
         if found.routed.batch.received_at_ms() < self.oldest_ms() {
             return Err(HistoryError::Gone);
         }
-        let topic = found.routed.batch.view(found.index).topic;
-        Ok((!self.retention.policy().excludes(topic)).then(|| found.message()))
+        let batch = &found.routed.batch;
+        Ok((!self.retention.policy().hides(batch, &batch.view(found.index)))
+            .then(|| found.message()))
     }
 
     /// A cursor precedes all records of the partitions that were added after it was made.
@@ -328,7 +329,7 @@ fn merge(
     {
         let view = next.routed.batch.view(next.index);
         bytes += size_of::<PastMessage>() + view.bytes();
-        if !policy.excludes(view.topic) {
+        if !policy.hides(&next.routed.batch, &view) {
             scanned += 1;
             if select(&next.routed.batch, &view) {
                 let position = Position { partition, offset: LogOffset::new(next.place.0.get()) };

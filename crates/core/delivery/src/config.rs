@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sluice_limits::RateWindows;
+use sluice_storage::Erasures;
 
 use super::{BacklogMemory, DelayedMemory};
 
@@ -38,4 +39,6 @@ pub struct DeliveryConfig {
     pub topic_alias_min_bytes: usize,
     /// Rate limit per subscriber for messages that were published at QoS 0 (OUT-5).
     pub outgoing_rate: Option<RateWindows>,
+    /// No client gets these messages, whatever has offered them.
+    pub erasures: Erasures,
 }

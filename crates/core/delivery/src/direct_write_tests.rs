@@ -100,6 +100,7 @@ impl Fixture {
             topic_alias_max: 0,
             topic_alias_min_bytes: 50,
             outgoing_rate: None,
+            erasures: Default::default(),
         };
         let settings = OutboxSettings {
             client_id: ClientId::new("c"),

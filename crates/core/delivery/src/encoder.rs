@@ -2,6 +2,7 @@
 
 use sluice_mqtt::codec::PublishHeader;
 use sluice_mqtt::{PacketId, QoS};
+use sluice_storage::{Erasures, MessageRef};
 use sluice_telemetry::clock;
 
 use super::alias::{AliasLookup, Aliases};
@@ -21,6 +22,7 @@ pub(super) enum SendOutcome {
     Expired,
     /// The client is not authorized to receive messages on this topic.
     Denied,
+    Erased,
     /// The topic service has to be asked first. The caller keeps the copy, and opens a round of
     /// `questions`.
     Undecided,
@@ -30,21 +32,35 @@ pub(super) struct Encoder {
     settings: OutboxSettings,
     aliases: Option<Box<Aliases>>,
     pub(super) questions: Questions,
+    erasures: Erasures,
 }
 
 impl Encoder {
     pub(super) fn new(settings: OutboxSettings, config: &DeliveryConfig) -> Self {
         let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
         let aliases = Aliases::new(alias_max, config.topic_alias_min_bytes);
-        Self { settings, aliases, questions: Questions::default() }
+        Self {
+            settings,
+            aliases,
+            questions: Questions::default(),
+            erasures: config.erasures.clone(),
+        }
     }
 
     pub(super) fn settings(&self) -> &OutboxSettings {
         &self.settings
     }
 
-    /// Adds one PUBLISH to `output`. Checks only permissions, size and expiry. A QoS 2 message is
-    /// retransmitted even if it has expired (QOS-8). `client_topic` undoes a rewrite of the topic.
+    /// Whether a message that may have been sent before needs a PUBREL instead of a retransmission.
+    /// An erased message cannot be sent again, but the client may remember its packet ID, and would
+    /// mistake the next QoS 2 message with this ID for a duplicate.
+    pub(super) fn needs_release(&self, message: &MessageRef, qos: QoS) -> bool {
+        qos == QoS::ExactlyOnce && self.erasures.covers_message(message)
+    }
+
+    /// Adds one PUBLISH to `output`. Checks only erasures, permissions, size and expiry. A QoS 2
+    /// message is retransmitted even if it has expired (QOS-8). `client_topic` undoes a rewrite of
+    /// the topic.
     #[inline]
     pub(super) fn publish(
         &mut self,
@@ -56,6 +72,9 @@ impl Encoder {
         metrics: &mut ConnectionMetrics,
     ) -> SendOutcome {
         let view = copy.batch.view(copy.index);
+        if self.erasures.covers(copy.batch, &view) {
+            return SendOutcome::Erased;
+        }
         let client_topic = client_topic(view.topic);
         let OutboxSettings { mount, permissions, .. } = &self.settings;
         let client_topic = client_topic.as_deref();

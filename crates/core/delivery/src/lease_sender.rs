@@ -159,7 +159,9 @@ impl LeaseSender<'_> {
 }
 
 fn send_lease(state: &mut WriteState, lease: &Lease) -> SendOutcome {
-    if let Some(id) = lease.packet_id.filter(|_| lease.has_pubrec) {
+    let is_released = lease.has_pubrec
+        || (lease.is_resumed && state.encoder.needs_release(&lease.message, lease.delivery.qos));
+    if let Some(id) = lease.packet_id.filter(|_| is_released) {
         if state.ids.insert(id, InFlight::released(0)) {
             state.send_pubrel(id, ReasonCode::Success);
         }

@@ -300,8 +300,9 @@ impl Outbox {
         let Some(cursor) = state.queue.as_deref_mut() else { return false };
         cursor.skip_to(message.seq);
         let dup = cursor.is_dup(message.seq);
-        let has_pubrec = message.has_pubrec;
-        if !has_pubrec && !can_send {
+        let is_released = message.has_pubrec
+            || (dup && state.encoder.needs_release(&message.message, message.delivery.qos));
+        if !is_released && !can_send {
             return false;
         }
         let Some(id) = cursor.reserved_packet_id(message.seq) else { return false };
@@ -309,9 +310,8 @@ impl Outbox {
         if state.ids.get(id).is_some() {
             return false;
         }
-        if has_pubrec {
+        if is_released {
             cursor.advance_past(message.seq);
-            // The client has already sent PUBREC, so the exchange continues with PUBREL.
             if state.ids.insert(id, InFlight::released(message.seq)) {
                 state.send_pubrel(id, ReasonCode::Success);
             }

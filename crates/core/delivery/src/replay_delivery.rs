@@ -41,7 +41,7 @@ impl Outbox {
                 state.encoder.questions.open(round);
                 break;
             }
-            // Expired and denied messages are not part of the replay, so they are not drops.
+            // Expired, denied and erased messages are not part of the replay, so they are not drops.
             if outcome == SendOutcome::TooLarge {
                 let topic = copy.batch.view(copy.index).topic;
                 state.count_dropped_topic(DropReason::PacketTooLarge, topic);

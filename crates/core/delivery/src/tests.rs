@@ -41,6 +41,7 @@ pub(super) fn config() -> Arc<DeliveryConfig> {
         topic_alias_max: 0,
         topic_alias_min_bytes: 50,
         outgoing_rate: None,
+        erasures: Default::default(),
     })
 }
 

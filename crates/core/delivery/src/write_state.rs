@@ -637,6 +637,8 @@ impl WriteState {
             SendOutcome::Sent | SendOutcome::Undecided => {}
             SendOutcome::TooLarge => self.count_dropped(DropReason::PacketTooLarge, copy),
             SendOutcome::Expired => self.count_dropped(DropReason::MessageExpired, copy),
+            // The list of dropped messages must not bring back the topic.
+            SendOutcome::Erased => self.count_dropped_topic(DropReason::Erased, ""),
             SendOutcome::Denied => {
                 metrics::AUTHORIZATION_DELIVER.inc();
                 self.count_dropped(DropReason::NotAuthorized, copy);

@@ -166,6 +166,7 @@ pub(crate) fn delivery_config() -> DeliveryConfig {
         topic_alias_max: 0,
         topic_alias_min_bytes: 0,
         outgoing_rate: None,
+        erasures: Default::default(),
     }
 }
 

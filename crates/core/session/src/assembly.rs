@@ -153,9 +153,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let commands = SessionCommands::new(deps, &registry, &engine, &lifecycle);
     let emptier = QueueEmptier::new(&registry, &deps.queues.session, &events, &deps.journal);
     let rewrite_node = RewriteNode::new(deps, &registry, &subscribing);
-    let tenants = deps.security.tenants();
-    let answers =
-        Answers::new(&registry, &subscribing, emptier, rewrite_node, tenants, &flow, traces);
+    let answers = Answers::new(deps, &registry, &subscribing, emptier, rewrite_node, &flow, traces);
     let nodes = Nodes::new(deps, answers);
     Components {
         config: deps.config.clone(),

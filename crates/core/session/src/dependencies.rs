@@ -12,7 +12,7 @@ use sluice_routing::{
 use sluice_rules::RuleStore;
 use sluice_security::Security;
 use sluice_storage::facts::Journal;
-use sluice_storage::{Leases, NodeId, Peers, PublishLog, QueueHandles, TableStore};
+use sluice_storage::{Erasures, Leases, NodeId, Peers, PublishLog, QueueHandles, TableStore};
 
 use crate::config::Config;
 
@@ -37,6 +37,7 @@ pub struct Dependencies {
     pub live_messages: Arc<LiveMessages>,
     pub history: Arc<History>,
     pub message_history: Arc<dyn sluice_storage::History>,
+    pub erasures: Erasures,
     pub journal: Journal,
     pub delayed: Arc<DelayedMessages>,
     pub system_topics: Arc<SystemTopics>,

@@ -11,7 +11,7 @@ use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_rules::RuleStore;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
-    Durability, Epoch, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Peers,
+    Durability, Epoch, Erasures, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Peers,
     Publisher, QueueKey, QueueState, Row, StorageError, Table,
 };
 use sluice_telemetry::clock;
@@ -71,6 +71,7 @@ pub struct IntegrationSessions {
     rules: Arc<RuleStore>,
     peers: Option<Arc<Peers>>,
     journal: Journal,
+    erasures: Erasures,
     buffer_bytes: usize,
 }
 
@@ -96,6 +97,7 @@ impl IntegrationSessions {
             rules: Arc::clone(&dependencies.rules),
             peers: dependencies.peers.clone(),
             journal: dependencies.journal.clone(),
+            erasures: dependencies.erasures.clone(),
             buffer_bytes: dependencies.config.integration_buffer_bytes,
         })
     }
@@ -122,6 +124,10 @@ impl IntegrationSessions {
 
     pub fn journal(&self) -> &Journal {
         &self.journal
+    }
+
+    pub fn erasures(&self) -> &Erasures {
+        &self.erasures
     }
 
     pub fn retained(&self) -> &Arc<RetainedMessages> {

@@ -80,6 +80,7 @@ fn delivery() -> delivery::DeliveryConfig {
         topic_alias_max: 0,
         topic_alias_min_bytes: 0,
         outgoing_rate: None,
+        erasures: Default::default(),
     }
 }
 
@@ -157,6 +158,7 @@ impl Node {
             rules: RuleStore::new(Arc::clone(&stores.tables), shares),
             live_messages: routing.live_messages,
             message_history: Arc::clone(&stores.history),
+            erasures: Default::default(),
             journal: stores.facts.journal().clone(),
             delayed: routing.delayed,
             history: Arc::default(),

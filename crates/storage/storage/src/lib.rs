@@ -18,6 +18,7 @@
 //! | `peers` | [`Peers`], a running node's view of the cluster |
 //! | `log` | [`PublishLog`] and [`LogConsumer`] |
 //! | `tables` | [`TableStore`] and its observers |
+//! | `erasure` | [`Erasures`], the messages that no reader may return |
 //! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
 //! | `history` | [`History`], the past messages in the log |
 //! | [`facts`] | what happened to a past message |
@@ -31,6 +32,7 @@ mod bucket;
 mod calls;
 pub mod cluster;
 mod codec;
+mod erasure;
 pub mod facts;
 mod history;
 mod ids;
@@ -51,6 +53,7 @@ pub use bucket::{LocalBucket, TokenBucket, Window};
 pub use calls::{Call, Calls};
 pub use cluster::{ApplicationTopics, TopicOwner};
 pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
+pub use erasure::{Erasures, with_blanks};
 pub use history::{
     Cursor, History, HistoryChoice, HistoryConfig, HistoryError, HistoryFuture, HistoryPolicy,
     HistorySetting, InvalidId, KeptRange, NoHistory, PastMessage, Seek, Selector, Step,

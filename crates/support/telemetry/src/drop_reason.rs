@@ -29,6 +29,8 @@ named_values! {
         StorageDamaged = "Storage damaged",
         /// An administrator has emptied the client's queue.
         QueueEmptied = "Queue emptied",
+        /// The message's tenant was deleted.
+        Erased = "Erased",
     }
 }
 

@@ -25,6 +25,11 @@ const CONTENTS: [(&str, &str); 7] = [
     ("apiKeys", "API keys"),
 ];
 
+const ERASURE: [&str; 2] = [
+    "it erases its messages from the history, other clients' queues, integrations and later backups",
+    "their bytes stay on disk until the history and these queues delete them, and in earlier backups",
+];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum TenantsCommand {
     /// List the tenants.
@@ -71,7 +76,10 @@ pub(crate) enum TenantsCommand {
         /// The name of the tenant.
         name: String,
     },
-    /// Delete a tenant with all its data, and wait until it is gone.
+    /// Delete a tenant, and wait until nobody can read its messages any more.
+    ///
+    /// Their bytes stay on disk until the history and the queues that have them delete them.
+    /// Earlier backups keep them.
     Delete {
         /// The name of the tenant.
         name: String,
@@ -229,6 +237,7 @@ pub(crate) fn tenants(
 pub(crate) fn describe_contents(name: &str, contents: &Value) -> Vec<String> {
     let mut lines = vec![format!("deleting {name} removes its usage records, and:")];
     lines.extend(CONTENTS.map(|(field, what)| format!("  {what}: {}", contents[field])));
+    lines.extend(ERASURE.map(String::from));
     if let Some(names) = contents["integrations"].as_array() {
         let names = Vec::from_iter(names.iter().map(text)).join(", ");
         lines.push(format!("these integrations stay, and name its topics: {names}"));

@@ -152,6 +152,8 @@ pub fn begin_deletion(node: &Broker) -> std::net::TcpStream {
 pub fn a_later_tenant_inherits_nothing(node: &Broker) {
     let operator = Operator::login(node);
     node.eventually("the tenant is gone", |_| operator.get(ACME).status == 404);
+    let past = |tenant| operator.get(&format!("/api/messages?topicFilter={tenant}/orders")).text;
+    assert!(!past("acme").contains("acme/orders") && past("acme2").contains("acme2/orders"));
     operator.tenant("acme");
     let contents = operator.get("/api/tenants/acme/contents").ok();
     assert!(contents.as_object().unwrap().values().all(|count| count == 0), "{contents}");

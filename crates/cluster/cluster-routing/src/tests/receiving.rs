@@ -40,6 +40,7 @@ fn attach(node: &TestNode, client_id: &ClientId) -> Arc<Outbox> {
         topic_alias_max: 0,
         topic_alias_min_bytes: 0,
         outgoing_rate: None,
+        erasures: Default::default(),
     };
     let outbox = Outbox::new(settings, Arc::new(config), node.queues.handles().session);
     node.routing.session_handles.ensure(client_id).set(SessionSnapshot {

@@ -8,12 +8,15 @@ use serde::{Deserialize, Serialize};
 use sluice_events::history::Traffic;
 use sluice_mqtt::ClientId;
 use sluice_security::{ClientMatcher, ClientSelector};
+use sluice_storage::Erasures;
+use sluice_telemetry::{clock, drop_stats};
 use sluice_tenants::{TenantState, Tenants};
 
 use super::empty_queue::QueueEmptier;
 use super::rewrite_node::{Order, RewriteNode};
 use super::trace_node::{self, TraceRead};
 use crate::client::conn::{Conn, mount_of};
+use crate::dependencies::Dependencies;
 use crate::publish::flow::FlowControl;
 use crate::row::will::WillView;
 use crate::state::registry::Registry;
@@ -44,10 +47,19 @@ pub(super) enum Question {
     Rewrite(Order),
     /// Answered with whether the node knows that the tenant is being deleted.
     IsDeleting { tenant: String },
+    /// Answered with an `ErasureState`.
+    Erasure { tenant: String },
     /// Answered with a `Result<TracePage, TooManyTraces>`.
     ReadTrace(TraceRead),
     /// Answered with null.
     StopTrace { id: u64 },
+}
+
+/// What a node knows about the erasure of a tenant's messages, in Unix milliseconds.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct ErasureState {
+    pub(super) now_ms: u64,
+    pub(super) erased_before_ms: u64,
 }
 
 /// The details that only the node of a session knows.
@@ -94,17 +106,18 @@ pub(crate) struct Answers {
     emptier: QueueEmptier,
     rewrites: RewriteNode,
     tenants: Arc<Tenants>,
+    erasures: Erasures,
     flow: Arc<FlowControl>,
     traces: Arc<Traces>,
 }
 
 impl Answers {
     pub(crate) fn new(
+        dependencies: &Dependencies,
         registry: &Arc<Registry>,
         subscribing: &Arc<Subscribing>,
         emptier: QueueEmptier,
         rewrites: RewriteNode,
-        tenants: &Arc<Tenants>,
         flow: &Arc<FlowControl>,
         traces: Arc<Traces>,
     ) -> Arc<Self> {
@@ -113,7 +126,8 @@ impl Answers {
             subscribing: Arc::clone(subscribing),
             emptier,
             rewrites,
-            tenants: Arc::clone(tenants),
+            tenants: Arc::clone(dependencies.security.tenants()),
+            erasures: dependencies.erasures.clone(),
             flow: Arc::clone(flow),
             traces,
         })
@@ -138,6 +152,7 @@ impl Answers {
                 let state = self.tenants.get(&tenant).map(|tenant| tenant.state());
                 encode(&(state == Some(TenantState::Deleting)))
             }
+            Question::Erasure { tenant } => blocking(move || self.erasure(&tenant)).await,
             Question::ReadTrace(read) => {
                 encode(&trace_node::read(&self.traces, &self.registry, read).await)
             }
@@ -159,6 +174,12 @@ impl Answers {
             will: session.will.as_ref().map(|will| will.view()),
             credential: session.grant.as_ref().and_then(|grant| grant.credential_name()),
         })
+    }
+
+    fn erasure(&self, tenant: &str) -> ErasureState {
+        // Gives the latest drops their time, so that an erasure up to now covers them.
+        drop_stats::flush();
+        ErasureState { now_ms: clock::wall_ms(), erased_before_ms: self.erasures.of_tenant(tenant) }
     }
 
     fn may_receive(&self, client_id: &str, topic: &str) -> Option<bool> {

@@ -9,10 +9,11 @@ use futures_util::future::join_all;
 use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::{Mount, tenant_of_group};
 use sluice_routing::{DelayedMessage, DelayedMessages, Router};
-use sluice_storage::{Leases, StorageError};
+use sluice_storage::{Erasures, Leases, StorageError, TableStore};
+use sluice_telemetry::clock;
 use tokio::time::{sleep, timeout};
 
-use super::answers::Question;
+use super::answers::{ErasureState, Question};
 use super::nodes::Nodes;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
@@ -32,6 +33,8 @@ pub struct TenantData {
     delayed: Arc<DelayedMessages>,
     leases: Option<Arc<dyn Leases>>,
     router: Router,
+    erasures: Erasures,
+    tables: Arc<dyn TableStore>,
 }
 
 impl TenantData {
@@ -49,6 +52,8 @@ impl TenantData {
             delayed: Arc::clone(&dependencies.delayed),
             leases: dependencies.leases.clone(),
             router: dependencies.router.clone(),
+            erasures: dependencies.erasures.clone(),
+            tables: Arc::clone(&dependencies.tables),
         }
     }
 
@@ -126,6 +131,26 @@ impl TenantData {
             }
         }
         Ok(())
+    }
+
+    /// Erases all messages that the tenant has had so far, and waits until every node knows that.
+    ///
+    /// Each node dates messages by its own clock. So the erasure reaches to the time of the fastest
+    /// clock, and is complete when the slowest has passed that time.
+    pub async fn erase_messages(&self, tenant: &str) -> Result<(), StorageError> {
+        let ask =
+            || self.nodes.ask_all::<ErasureState>(Question::Erasure { tenant: tenant.into() });
+        within("a node runs an earlier release, does not answer, or has a wrong clock", async {
+            let clocks = ask().await.into_iter().filter_map(|(_, state)| Some(state?.now_ms));
+            let before_ms = clocks.fold(clock::wall_ms(), u64::max) + 1;
+            self.erasures.erase_tenant(&*self.tables, tenant, before_ms).await?;
+            let is_done = |it: ErasureState| it.erased_before_ms.min(it.now_ms) >= before_ms;
+            while !ask().await.iter().all(|(_, state)| state.is_some_and(is_done)) {
+                sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub async fn remove_retained(&self, mount: &Mount) -> Result<(), StorageError> {

@@ -118,7 +118,8 @@ async fn queued_messages(
     let next = page.messages.last().map(|last| last.seq).filter(|seq| seq + 1 < page.next_seq);
     // The filter `acme/#` also queues `acme`, which is never delivered to a client of that tenant.
     let own = page.messages.iter().filter(|it| scope.own_topic(it.message.view().topic).is_some());
-    let own: Vec<_> = own.collect();
+    let erasures = api.erasures();
+    let own: Vec<_> = own.filter(|it| !erasures.covers_message(&it.message)).collect();
     let messages: Vec<_> = own.iter().map(|it| it.message.clone()).collect();
     let shown_bytes = SHOWN_BYTES * DEFAULT_LIMIT / own.len().max(DEFAULT_LIMIT);
     let decoded = DecodedPayload::of_each(&api.payloads, &messages, shown_bytes).await;

@@ -206,12 +206,14 @@ async fn list(
     let partial = others.is_none();
     let others = others.unwrap_or_default();
     // This searches all drop statistics, so it runs on a thread that may block.
-    let reply = scope.blocking(api, move |_, scope| {
+    let reply = scope.blocking(api, move |api, scope| {
+        let erasures = api.erasures();
         let of_tenant =
             RowFilter { client: Some(scope.mount().client_prefix()), topic: None, exact: false };
         let filter = if scope.is_whole() { search.query.row_filter() } else { of_tenant };
         let remote = others.iter().filter_map(DroppedRow::from_pair);
         let rows = drop_stats::matching_rows(filter).into_iter().chain(remote);
+        let rows = rows.filter(|row| !erasures.covers_names(&row.client, &row.topic, row.last_ms));
         let rows = rows.filter_map(|row| own_row(row, scope));
         let rows = if others.is_empty() { rows.collect() } else { drop_stats::merged(rows) };
         search.reply(rows, partial)

@@ -121,7 +121,8 @@ async fn change_history_setting(
         is_on_by_default: false,
     };
     api.history_setting.change(choice).await.map_err(|_| ApiError::storage())?;
-    let HistoryPolicy { enabled, max_age_ms, max_bytes, excluded } = &*api.message_history.policy();
+    let HistoryPolicy { enabled, max_age_ms, max_bytes, excluded, .. } =
+        &*api.message_history.policy();
     let limits = format!("{} s, {max_bytes} bytes, excluding {excluded:?}", max_age_ms / 1000);
     administrator.log_change("message history changed", if *enabled { &limits } else { "off" });
     Ok(Json(current(&api).await))

@@ -17,7 +17,8 @@ use sluice_server::problems::Problems;
 use sluice_session::{DelayedScheduler, Sessions};
 use sluice_settings::EffectiveSetting;
 use sluice_storage::{
-    ApplicationTopics, DropStats, History, HistorySetting, NodeReports, Peers, StorageError,
+    ApplicationTopics, DropStats, Erasures, History, HistorySetting, NodeReports, Peers,
+    StorageError,
 };
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -66,6 +67,12 @@ pub struct Api {
     pub certificates: Certificates,
     /// Cancelled when the server stops. Streaming responses must end then.
     pub stop: CancellationToken,
+}
+
+impl Api {
+    pub(super) fn erasures(&self) -> Erasures {
+        self.message_history.policy().erasures.clone()
+    }
 }
 
 /// Asks this node to read its files again.

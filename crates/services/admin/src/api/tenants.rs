@@ -97,7 +97,7 @@ struct TenantContents {
     credentials: usize,
     accounts: usize,
     api_keys: usize,
-    /// The integrations whose settings name its topics. They stay, and so do their messages.
+    /// The integrations whose settings name its topics. They stay, but send no more of its messages.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     integrations: Vec<String>,
@@ -215,6 +215,12 @@ pub(super) async fn check_new(
     let name = TenantName::new(&name).map_err(|error| ApiError::invalid(error.to_string()))?;
     api.security.tenants().check_new(&name)?;
     refuse_earlier_release(api)?;
+    if clock::wall_ms() < api.erasures().of_tenant(name.as_str()) {
+        return Err(conflict(format!(
+            "the clock was set back since {name} was deleted, so the new tenant's messages would \
+             be erased too: choose another name"
+        )));
+    }
     let mount = Mount::tenant(&name);
     let TenantContents { sessions, retained_messages, delayed_messages, .. } =
         TenantContents::under(api, mount.clone()).await?;
@@ -348,8 +354,8 @@ fn integrations_naming(api: &Api, mount: &Mount) -> Vec<String> {
     names
 }
 
-/// Suspends a tenant, and starts to remove all its data. This cannot be undone. The tenant is
-/// listed as `DELETING` until its data is gone.
+/// Suspends a tenant, and starts to remove its data and to erase its messages. This cannot be
+/// undone. The tenant is listed as `DELETING` until nobody can read them any more.
 #[utoipa::path(delete, path = "/api/tenants/{name}", tag = "tenants",
     params(("name" = String, Path)), responses((status = 202, body = TenantView),
     (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]

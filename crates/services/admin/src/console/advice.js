@@ -16,6 +16,7 @@ export const DROP_REASONS = {
   'Internal error': 'A QoS 0 message could not be stored. Check the storage on the “Cluster” page, and the log of the node.',
   'Not authorized': 'A topic rule does not allow the client to publish or receive the message, or the topic is outside its tenant. “Test access” shows which rule decides.',
   'Queue emptied': 'An administrator deleted the messages that waited for the client.',
+  Erased: 'The message still waited for a client or an integration when its tenant was deleted. Or an integration was rewound to a message that a restored backup had omitted.',
   'Storage damaged': 'A stored message cannot be read. The log of the node names the damaged file. Check the disk.',
 };
 

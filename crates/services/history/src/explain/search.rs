@@ -131,9 +131,11 @@ pub(super) async fn unpublished(
             page.omits_refusals && page.time_ms >= since_ms && page.since_ms <= until_ms;
         // Returns the own names of a note that fits.
         let fit = |client_id: &str, topic: &str, time_ms| {
+            let is_hidden = policy.excludes(topic)
+                || policy.erasures.covers_names(client_id, without_delay(topic), time_ms);
             let client_id = view.own_client_at(client_id, time_ms)?;
             let own = view.own_topic(topic).unwrap_or(topic);
-            (wanted.iter().any(|it| it.fits(client_id, own, time_ms)) && !policy.excludes(topic))
+            (wanted.iter().any(|it| it.fits(client_id, own, time_ms)) && !is_hidden)
                 .then(|| (Box::<str>::from(client_id), Box::<str>::from(own)))
         };
         for it in page.refusals {

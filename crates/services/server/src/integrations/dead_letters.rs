@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sluice_integrations::{Message, Outcome, ReceivedMessage, Target};
 use sluice_session::{IntegrationSessions, integration_client};
+use sluice_storage::StorageError;
 
 use super::error::{IntegrationError, invalid};
 use super::settings::IntegrationSettings;
@@ -126,6 +127,11 @@ impl DeadLetters {
             self.store.add_dead_letters(id, &rejected).await?;
         }
         Ok(done.len())
+    }
+
+    /// Deletes the stored rows of erased messages, which the other methods already leave out.
+    pub async fn delete_erased(&self) -> Result<(), StorageError> {
+        self.store.delete_orphans().await
     }
 
     /// Deletes the dead letters with these numbers, or all of them if `numbers` is `None`.

@@ -47,7 +47,11 @@ impl Integrations {
         tables: Arc<dyn TableStore>,
         payloads: Option<Arc<Payloads>>,
     ) -> Result<Arc<Self>, StorageError> {
-        let store = Store::load_with(tables, Arc::clone(sessions.wanted_events()))?;
+        let store = Store::load_with(
+            tables,
+            Arc::clone(sessions.wanted_events()),
+            sessions.integrations().erasures().clone(),
+        )?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
         let retained = Arc::clone(sessions.retained());

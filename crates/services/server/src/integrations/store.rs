@@ -16,7 +16,7 @@ use sluice_integrations::{Starts, hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
 use sluice_session::WantedEvents;
 use sluice_storage::{
-    AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
+    AppendOutcome, Batch, Durability, Erasures, MessageRef, Position, Row, StorageError, Table,
     TableObserver, TableStore, decode_row, encode_row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
@@ -178,6 +178,7 @@ pub(super) struct Store {
     tables: Arc<dyn TableStore>,
     state: Mutex<IntegrationRows>,
     wanted_events: Arc<WantedEvents>,
+    erasures: Erasures,
     /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
     /// letters, and together exceed the limits.
     adding: tokio::sync::Mutex<()>,
@@ -203,13 +204,14 @@ fn decode_integration(value: &[u8]) -> Result<Integration, StorageError> {
 impl Store {
     /// Loads the table, and follows its changes.
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
-        Self::load_with(tables, Arc::default())
+        Self::load_with(tables, Arc::default(), Erasures::default())
     }
 
-    /// Also keeps `wanted_events` up to date.
+    /// Also keeps `wanted_events` up to date, and has no dead letters of erased messages.
     pub(super) fn load_with(
         tables: Arc<dyn TableStore>,
         wanted_events: Arc<WantedEvents>,
+        erasures: Erasures,
     ) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
@@ -217,6 +219,7 @@ impl Store {
             tables,
             state,
             wanted_events,
+            erasures,
             adding,
             change_lock: tokio::sync::Mutex::default(),
             changed: watch::Sender::default(),
@@ -237,6 +240,10 @@ impl Store {
     /// Serializes the changes that this node makes to integrations.
     pub(super) fn change_lock(&self) -> &tokio::sync::Mutex<()> {
         &self.change_lock
+    }
+
+    pub(super) fn is_erased(&self, message: &MessageRef) -> bool {
+        self.erasures.covers_message(message)
     }
 
     pub(super) fn is_current(&self, stored: &StoredIntegration) -> bool {
@@ -351,14 +358,15 @@ impl Store {
         self.put(std::iter::once(row(id.to_owned(), None)).chain(letters).collect()).await
     }
 
-    /// Deletes the dead letters of integrations that no longer exist.
+    /// Deletes the dead letters of integrations that no longer exist, and those of erased messages.
     pub(super) async fn delete_orphans(&self) -> Result<(), StorageError> {
         let rows: Vec<Row> = {
             let state = self.state.lock();
-            let letters = state.dead_letters.iter();
-            let orphans = letters.filter(|(id, _)| !state.integrations.contains_key(*id));
-            let keys = orphans.flat_map(|(id, letters)| {
-                letters.keys().map(|number| dead_letter_key(id, *number))
+            let keys = state.dead_letters.iter().flat_map(|(id, letters)| {
+                let is_gone = !state.integrations.contains_key(id);
+                let orphans =
+                    letters.values().filter(move |it| is_gone || self.is_erased(&it.message));
+                orphans.map(|letter| dead_letter_key(id, letter.number))
             });
             keys.map(|key| row(key, None)).collect()
         };
@@ -371,13 +379,16 @@ impl Store {
         let mut letters: Vec<Arc<DeadLetter>> =
             state.dead_letters.get(id).into_iter().flat_map(|all| all.values().cloned()).collect();
         drop(state);
+        letters.retain(|letter| !self.is_erased(&letter.message));
         // After the restore of a cluster, newer letters can have lower numbers.
         letters.sort_by_key(|letter| (letter.failed_ms, letter.queue_seq()));
         letters
     }
 
     pub(super) fn dead_letter_count(&self, id: &str) -> usize {
-        self.state.lock().dead_letters.get(id).map_or(0, BTreeMap::len)
+        let state = self.state.lock();
+        let letters = state.dead_letters.get(id).into_iter().flat_map(BTreeMap::values);
+        letters.filter(|letter| !self.is_erased(&letter.message)).count()
     }
 
     /// Whether a dead letter of this size would leave half of the limits free.
@@ -402,8 +413,8 @@ impl Store {
     ) -> Result<(), StorageError> {
         let _guard = self.adding.lock().await;
         let existing = self.dead_letters(id);
-        let new: Vec<DeadLetter> =
-            new.iter().map(|new| new.with_unique_number(&existing)).collect();
+        let new = new.iter().filter(|new| !self.is_erased(&new.message));
+        let new: Vec<DeadLetter> = new.map(|new| new.with_unique_number(&existing)).collect();
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.number != letter.number));
         all.extend(&new);

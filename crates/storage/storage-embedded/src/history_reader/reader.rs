@@ -120,7 +120,7 @@ impl EmbeddedHistory {
                     && view.kind != MessageKind::Release
                     && batch.received_at_ms() >= oldest_ms
                     && !duplicates.contains(&(offset, index))
-                    && !policy.excludes(view.topic);
+                    && !policy.hides(&batch, &view);
                 step.scanned += u64::from(is_visible);
                 if is_visible && select(&batch, &view) {
                     let id = SourceId {

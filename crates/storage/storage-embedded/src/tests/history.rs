@@ -18,7 +18,13 @@ const MIB: u64 = 1 << 20;
 
 fn keep(engine: &Harness, max_bytes: u64) {
     let (enabled, max_age_ms, excluded) = (max_bytes > 0, u64::MAX, Vec::new());
-    engine.stores.history.set_policy(HistoryPolicy { enabled, max_age_ms, max_bytes, excluded });
+    engine.stores.history.set_policy(HistoryPolicy {
+        enabled,
+        max_age_ms,
+        max_bytes,
+        excluded,
+        ..HistoryPolicy::default()
+    });
     engine.checkpoint();
 }
 

@@ -5,6 +5,9 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{TopicFilter, is_integration_topic, matches};
 
+use crate::erasure::Erasures;
+use crate::record::{Batch, MessageView};
+
 const MAX_EXCLUDED: usize = 100;
 const MAX_FILTER_BYTES: usize = 1024;
 /// The margin adds this fraction to each limit.
@@ -20,6 +23,9 @@ pub struct HistoryPolicy {
     pub max_bytes: u64,
     /// Topic filters. Their messages stay in the log like all others, but no read returns them.
     pub excluded: Vec<String>,
+    /// No read returns these messages either.
+    #[serde(skip)]
+    pub erasures: Erasures,
 }
 
 impl HistoryPolicy {
@@ -43,13 +49,22 @@ impl HistoryPolicy {
         })
     }
 
+    /// Whether reads must skip this message.
+    pub fn hides(&self, batch: &Batch, message: &MessageView<'_>) -> bool {
+        self.excludes(message.topic) || self.erasures.covers(batch, message)
+    }
+
     /// Also excludes the broker's own messages to integrations.
     pub fn excludes(&self, topic: &str) -> bool {
+        is_integration_topic(topic) || self.lists(topic)
+    }
+
+    /// Whether [`Self::excluded`] has a filter for this topic.
+    pub fn lists(&self, topic: &str) -> bool {
         // Excluding a Sparkplug birth also excludes its retained copy.
         let birth = sluice_mqtt::sparkplug::birth_topic(topic);
         let mut topics = std::iter::once(topic).chain(birth.as_deref());
-        is_integration_topic(topic)
-            || topics.any(|topic| self.excluded.iter().any(|filter| matches(filter, topic)))
+        topics.any(|topic| self.excluded.iter().any(|filter| matches(filter, topic)))
     }
 
     /// Messages that were received before this time are too old.

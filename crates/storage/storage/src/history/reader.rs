@@ -17,8 +17,8 @@ pub type Selector = Arc<dyn Fn(&Batch, &MessageView<'_>) -> bool + Send + Sync>;
 /// The published messages and Wills that the log still has.
 ///
 /// * Reads return exactly the messages that the dispatcher accepts: no PUBRELs, and no duplicates
-///   of QoS 2 messages or Wills. They omit the topics that the [`HistoryPolicy`] excludes, but not
-///   expired messages.
+///   of QoS 2 messages or Wills. They omit the messages that the [`HistoryPolicy`] hides, but not
+///   expired ones.
 /// * A message can be read shortly after it is stored. The messages of one publisher are in one
 ///   partition, in order. Those of different publishers are only roughly ordered by time.
 /// * Each call does a bounded amount of work, off the network threads. A step reads about a
@@ -68,7 +68,7 @@ pub trait History: Send + Sync {
     /// Waits until reading from `cursor` may have a new result.
     fn wait<'a>(&'a self, cursor: &'a Cursor) -> BoxFuture<'a, ()>;
 
-    /// Returns `None` if there never was such a message, or its topic is excluded.
+    /// Returns `None` if there never was such a message, or the policy hides it.
     fn message(&self, id: SourceId) -> HistoryFuture<'_, Option<PastMessage>>;
 }
 

@@ -306,6 +306,9 @@ fn meaning(reason: DropReason) -> &'static str {
             "No subscription matched the topic, and the message was not retained."
         }
         DropReason::QueueEmptied => "An administrator emptied the client's queue.",
+        DropReason::Erased => {
+            "The message's tenant was deleted, or a restored backup had omitted the message."
+        }
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
         DropReason::PacketTooLarge => {
             "The message is too large for the subscriber, or for the publish log."

@@ -296,6 +296,7 @@ fn dropped(reason: DropReason) -> &'static str {
         DropReason::NotAuthorized => "the client's topic rules do not allow it",
         DropReason::StorageDamaged => "it could not be read from storage",
         DropReason::QueueEmptied => "an administrator emptied the queue",
+        DropReason::Erased => "its tenant was deleted",
     }
 }
 

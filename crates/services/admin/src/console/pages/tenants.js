@@ -152,12 +152,14 @@ async function deleteTenant(name, onDone) {
     count(contents.credentials, 'credential'),
     `${count(contents.accounts, 'account')} and ${count(contents.apiKeys, 'API key')}`,
     'its usage per day',
+    'its messages in the history, other clients’ queues, integrations and later backups',
   ];
   ask({
     title: `Delete ${name}?`,
     content: [
       h('p', 'This disconnects its clients, and cannot be undone. It removes:'),
       h('ul', lines.map((line) => h('li', line))),
+      h('p', 'The bytes of these messages stay on disk until the history and the queues delete them, and in earlier backups.'),
       contents.integrations && h('p', `These integrations stay, and name its topics: ${contents.integrations.join(', ')}`),
       field('Type the name to confirm', input('confirmed', { required: true })),
     ],

@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
-use sluice_integrations::Message;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
@@ -128,12 +127,12 @@ impl HeldStreams {
     }
 
     /// Returns copies of the stream's oldest messages that have not served as probes yet.
-    pub(super) fn take_probes(&mut self, stream: u64) -> Vec<Message> {
+    pub(super) fn take_probes(&mut self, stream: u64) -> Vec<WaitingMessage> {
         let Some(stream) = self.streams.get_mut(&stream) else { return Vec::new() };
         let unused = stream.messages.iter_mut().filter(|held| !held.was_probe);
         let copy = |held: &mut HeldMessage| {
             held.was_probe = true;
-            held.waiting.message.clone()
+            held.waiting.clone()
         };
         unused.take(MAX_PROBES).map(copy).collect()
     }

@@ -9,6 +9,7 @@ use sluice_storage::{Incarnation, MessageRef, QueuedMessage};
 
 use crate::integrations::decoder::decoder;
 
+#[derive(Clone)]
 pub(super) struct WaitingMessage {
     pub(super) seq: u64,
     /// The hash that identifies the message's stream.

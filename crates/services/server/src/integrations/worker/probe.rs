@@ -13,7 +13,7 @@ use sluice_session::IntegrationQueue;
 use sluice_storage::IntegrationQueues;
 use tokio::sync::Mutex;
 
-use super::message::{set_decoded, to_target_message};
+use super::message::{WaitingMessage, set_decoded, to_target_message};
 use super::sender::IntegrationSender;
 
 /// The maximum number of unread messages that follow one failed retry.
@@ -44,10 +44,11 @@ impl Prober {
     /// Returns its sequence number.
     pub(super) async fn find_accepted(
         &self,
-        held: Vec<Message>,
+        held: Vec<WaitingMessage>,
         last_read_seq: Option<u64>,
     ) -> Option<u64> {
-        if let Some(seq) = self.send_until_accepted(held).await {
+        let held = held.into_iter().filter(|it| !self.sender.store.is_erased(&it.stored));
+        if let Some(seq) = self.send_until_accepted(held.map(|it| it.message).collect()).await {
             return Some(seq);
         }
         let (Some(last_read_seq), Ok(mut searched)) = (last_read_seq, self.searched_seq.try_lock())
@@ -74,7 +75,9 @@ impl Prober {
             for queued in page.into_iter().flat_map(|page| page.messages) {
                 if newest.len() < MAX_PROBES {
                     after = queued.seq;
-                    newest.insert(queued.message.batch().publisher().client_id.clone(), queued);
+                    if !self.sender.store.is_erased(&queued.message) {
+                        newest.insert(queued.message.batch().publisher().client_id.clone(), queued);
+                    }
                 }
             }
             if after == start {

@@ -3,7 +3,6 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
-use sluice_integrations::Message;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
@@ -53,7 +52,7 @@ pub(super) struct Request {
     pub(super) batch: Vec<WaitingMessage>,
     pub(super) blame: Blame,
     /// Set if probes should follow a failure of the batch. Contains the held ones.
-    pub(super) probes: Option<Vec<Message>>,
+    pub(super) probes: Option<Vec<WaitingMessage>>,
 }
 
 impl SendQueue {

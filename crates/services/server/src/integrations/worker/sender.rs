@@ -68,7 +68,23 @@ pub(super) struct SendResult {
 }
 
 impl IntegrationSender {
-    pub(super) async fn send(&self, batch: Vec<WaitingMessage>, blame: Blame) -> SendResult {
+    /// Completes the erased messages without sending them. A message can be erased at any time
+    /// between two attempts.
+    pub(super) async fn send(&self, mut batch: Vec<WaitingMessage>, blame: Blame) -> SendResult {
+        let erased = batch.extract_if(.., |waiting| self.store.is_erased(&waiting.stored));
+        let erased: Vec<u64> = erased.map(|waiting| waiting.seq).collect();
+        if !erased.is_empty() {
+            let (client, count) = (integration_client(&self.id), erased.len() as u64);
+            record_dropped(DropReason::Erased, Direction::Outbound, client.as_str(), "", count);
+            self.status.skipped.fetch_add(count, Ordering::Relaxed);
+        }
+        let mut result =
+            if batch.is_empty() { SendResult::default() } else { self.deliver(batch, blame).await };
+        result.completed.extend(erased);
+        result
+    }
+
+    async fn deliver(&self, batch: Vec<WaitingMessage>, blame: Blame) -> SendResult {
         let streams: Vec<u64> = batch.iter().map(|waiting| waiting.stream).collect();
         let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) = batch
             .into_iter()

@@ -94,7 +94,10 @@ fn is_critical(reason: DropReason) -> bool {
 /// Who is affected, and what to do. `None` for the drops that every healthy fleet has.
 fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
     Some(match reason {
-        DropReason::NoSubscribers | DropReason::SessionEnded | DropReason::QueueEmptied => {
+        DropReason::NoSubscribers
+        | DropReason::SessionEnded
+        | DropReason::QueueEmptied
+        | DropReason::Erased => {
             return None;
         }
         DropReason::RateLimits => (
