@@ -3,7 +3,7 @@
 use sluice_cluster_queues::ExportedSessions;
 use sluice_mqtt::ClientId;
 use sluice_routing::SubscriptionRow;
-use sluice_session::OfflineSession;
+use sluice_session::{OfflineSession, without_wills};
 use sluice_storage::{QueueKey, StorageError, Table, TableStore};
 use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
 
@@ -49,7 +49,11 @@ fn write_table(
     };
     let mut written = Ok(());
     tables.load(table, &mut |_, key, value| {
-        if written.is_ok() {
+        if written.is_ok() && table == Table::Sessions {
+            // A restore ignores Wills, and a row can still have one that was published.
+            let value = without_wills(value, |_| true).map_err(BackupError::from);
+            written = value.and_then(|value| write(key, &value));
+        } else if written.is_ok() {
             written = write(key, value);
         }
     })?;

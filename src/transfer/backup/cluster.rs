@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_admin::{BackupSource, WriteBackup};
 use sluice_cluster::Cluster;
-use sluice_storage::{StorageError, TableStore};
+use sluice_storage::{MessageRef, QueuedMessage, StorageError, TableStore, with_blanks};
 use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -52,13 +52,21 @@ impl ClusterBackups {
     #[allow(clippy::disallowed_methods, reason = "a backup does not run on a worker thread")]
     fn write(&self, out: &mut ClusterBackupWriter<'_>) -> Result<(), BackupError> {
         self.runtime.block_on(self.catch_up())?;
+        // The tables must have each erasure that the queues rely on.
+        let erasures = self.cluster.history().policy().erasures.snapshot();
         let sessions = write_tables(&*self.tables, out)?;
         // A delayed message that has just left its table must first reach the queues.
         self.runtime.block_on(self.catch_up())?;
         self.runtime.block_on(self.cluster.queues().export(
             &sessions,
             |queue, message, packet_id| {
-                let (queue, message) = (encode_queue(queue), encode_message(message, packet_id));
+                let message = match (erasures.covers_message(&message.message), packet_id) {
+                    (false, _) => encode_message(message, packet_id),
+                    // The client may still hold the packet ID.
+                    (true, Some(_)) => encode_message(&blank(message), packet_id),
+                    (true, None) => return Ok(()),
+                };
+                let queue = encode_queue(queue);
                 // The output may call `block_on` itself.
                 tokio::task::block_in_place(|| out.message(&queue, &message))
             },
@@ -76,4 +84,9 @@ impl ClusterBackups {
         let timed_out = |_| StorageError::Unavailable(text.into());
         tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(timed_out)?
     }
+}
+
+fn blank(queued: &QueuedMessage) -> QueuedMessage {
+    let message = MessageRef::new(with_blanks(queued.message.detached().batch(), &[0]), 0);
+    QueuedMessage { message, ..queued.clone() }
 }

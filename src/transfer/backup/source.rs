@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_admin::{BackupSource, WriteBackup};
+use sluice_session::without_wills;
 use sluice_storage::StorageError;
 use sluice_storage_embedded::Backups;
 
@@ -24,6 +25,7 @@ struct FolderBackups(Backups);
 impl BackupSource for FolderBackups {
     fn start(&self) -> Result<Option<WriteBackup>, StorageError> {
         let Some(backup) = self.0.start()? else { return Ok(None) };
+        let backup = backup.without_past_wills(|row| without_wills(row, |_| true));
         Ok(Some(Box::new(move |out| Ok(backup.write(out)?))))
     }
 }

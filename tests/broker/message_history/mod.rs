@@ -1,5 +1,7 @@
 //! Which past messages a single node keeps.
 
+mod backups;
+
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, Response};
 use sluice_harness::scenarios::browse::{column, search};

@@ -3,6 +3,7 @@
 mod administrators;
 mod adoption;
 mod deletions;
+mod erasure;
 mod life;
 pub(crate) mod membership;
 mod mount_point;

@@ -85,7 +85,7 @@ use sluice_storage::{NearlyFull, QueueSetting, StorageError};
 
 pub use self::backup::{
     Backup, BackupError, BackupInfo, BackupReader, Backups, ClusterBackupWriter, ClusterItem,
-    Contents,
+    Contents, RemoveWills,
 };
 #[cfg(any(test, feature = "test-util"))]
 pub use self::conversion::convert_as_version_1;

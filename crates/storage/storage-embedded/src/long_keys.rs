@@ -15,7 +15,7 @@ use sluice_storage::StorageError;
 use sluice_storage_io::{Space, Write};
 
 use super::format::{new_record, open_record};
-use super::keyspaces::keyspace_name;
+use super::keyspaces::{KEYSPACES, keyspace_name};
 
 pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > usize::from(u16::MAX)
@@ -29,6 +29,11 @@ pub(super) fn can_occur_in(space: Space) -> bool {
 /// The start of all hashed keys of a space.
 pub(super) fn prefix(space: Space) -> Vec<u8> {
     format!("long/{}/", keyspace_name(space)).into_bytes()
+}
+
+/// If this key of [`Space::Meta`] is a hashed one, returns the space of its row.
+pub(super) fn space_of(key: &[u8]) -> Option<Space> {
+    KEYSPACES.into_iter().map(|(space, _)| space).find(|space| key.starts_with(&prefix(*space)))
 }
 
 /// The hash is cryptographic, so that a client cannot overwrite the row of another client.

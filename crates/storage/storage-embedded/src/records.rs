@@ -290,6 +290,11 @@ pub(super) fn chunk_key(number: u64, seq: u64) -> Vec<u8> {
     key
 }
 
+pub(super) fn chunk_queue_number(key: &[u8]) -> Result<u64, StorageError> {
+    let number = key.first_chunk().copied().map(u64::from_be_bytes);
+    number.ok_or_else(|| StorageError::Damaged("queue entry: the key is too short".into()))
+}
+
 pub(super) fn chunk_first_seq(key: &[u8]) -> Result<u64, StorageError> {
     let seq = key.get(8..16).and_then(|seq| seq.try_into().ok()).map(u64::from_be_bytes);
     seq.ok_or_else(|| StorageError::Damaged("queue entry: the key is too short".into()))

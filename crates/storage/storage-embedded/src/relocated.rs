@@ -28,11 +28,14 @@ pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     let batch = first.batch();
     let mut builder = BatchBuilder::new(Arc::clone(batch.publisher()), batch.received_at_ms());
     messages.iter().for_each(|(_, message)| builder.push(&message.view()));
-    let relocated = builder.finish();
-    let mut out = new_record(8 + 4 * messages.len() + relocated.body().len());
-    out.put_u32_le(messages.len() as u32);
-    messages.iter().for_each(|(index, _)| out.put_u32_le(*index));
-    out.extend_from_slice(relocated.body());
+    encode_relocated(&Vec::from_iter(messages.iter().map(|(index, _)| *index)), &builder.finish())
+}
+
+pub(super) fn encode_relocated(indices: &[u32], batch: &Batch) -> Vec<u8> {
+    let mut out = new_record(8 + 4 * indices.len() + batch.body().len());
+    out.put_u32_le(indices.len() as u32);
+    indices.iter().for_each(|index| out.put_u32_le(*index));
+    out.extend_from_slice(batch.body());
     out
 }
 
@@ -42,12 +45,14 @@ pub(super) fn read_relocated(
     database: &dyn Database,
     offset: LogOffset,
 ) -> Result<Option<(Arc<[u32]>, Batch)>, StorageError> {
-    let Some(record) = database.get(Space::Relocated, &relocated_key(offset))? else {
-        return Ok(None);
-    };
-    let mut reader = open_record("relocated messages", &record)?;
+    let record = database.get(Space::Relocated, &relocated_key(offset))?;
+    record.as_deref().map(decode_relocated).transpose()
+}
+
+pub(super) fn decode_relocated(record: &[u8]) -> Result<(Arc<[u32]>, Batch), StorageError> {
+    let mut reader = open_record("relocated messages", record)?;
     let count = reader.u32()?;
     let indices = (0..count).map(|_| reader.u32()).collect::<Result<_, _>>()?;
     let batch = Batch::parse(Bytes::copy_from_slice(reader.rest()))?;
-    Ok(Some((indices, batch)))
+    Ok((indices, batch))
 }

@@ -293,7 +293,7 @@ impl Broker {
         self.lines.lock().join("\n")
     }
 
-    pub(super) fn is_cluster_node(&self) -> bool {
+    pub fn is_cluster_node(&self) -> bool {
         self.start.is_cluster_node()
     }
 

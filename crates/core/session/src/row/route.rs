@@ -25,8 +25,8 @@ pub fn session_route(client_id: &ClientId, value: &[u8]) -> Result<SessionRoute,
     })
 }
 
-/// Removes the Wills from a row of an earlier release that it has already published. They would
-/// otherwise become due again. `was_published` gets the epoch of each Will's connection.
+/// Removes Wills from a row, for a backup, or because an earlier release has published them and they
+/// would become due again. `was_published` gets the epoch of each Will's connection.
 pub fn without_wills(
     value: &[u8],
     was_published: impl Fn(Epoch) -> bool,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::{TopicFilter, matches};
 use sluice_storage::{
-    Incarnation, IntegrationQueues, MessageRef, QueueKey, QueuedMessage, StorageError,
+    Incarnation, IntegrationQueues, MessageKind, MessageRef, QueueKey, QueuedMessage, StorageError,
 };
 
 use super::moment::{Moment, Question, hash, holder};
@@ -117,7 +117,10 @@ impl QueuedBirths {
 fn births(messages: &[QueuedMessage]) -> impl Iterator<Item = (FairKey, (u64, MessageRef))> {
     messages.iter().filter_map(|QueuedMessage { seq, message, .. }| {
         let topic = message.view().topic;
-        Topic::parse(topic)?.is_birth().then(|| (key_of(topic), (*seq, message.detached())))
+        // A restored backup can have a blank in the place of a birth.
+        let is_blank = message.view().kind == MessageKind::Release;
+        (Topic::parse(topic)?.is_birth() && !is_blank)
+            .then(|| (key_of(topic), (*seq, message.detached())))
     })
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A backup is what a crash at one moment would leave on disk: the files of the log up to that
 //! moment, and the rows of the database as of the last checkpoint before it. A broker starts from a
-//! restored folder as it would after a crash, by replaying the rest of the log.
+//! restored folder as it would after a crash, by replaying the rest of the log. On the way,
+//! `filter` removes the payloads that must not be in a backup.
 //!
 //! The broker keeps running during a backup. The database provides a snapshot, and the log keeps
 //! its segments until they are copied. If these segments take too much disk space, the broker
@@ -10,6 +11,8 @@
 
 mod cluster;
 mod file;
+mod filter;
+mod needs;
 mod read;
 mod restore;
 
@@ -18,18 +21,22 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sluice_storage::{LogOffset, StorageError};
+use sluice_storage::{HistoryPolicy, LogOffset, StorageError};
 use sluice_storage_io::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
+use self::filter::Filter;
+use self::needs::Needs;
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
 use super::keyspaces::keyspace_name;
 use super::log_hold::LogHold;
+use super::losses::Place;
 use super::wal::SegmentInfo;
 
 pub use self::cluster::{ClusterBackupWriter, ClusterItem};
 pub use self::file::{BackupError, BackupInfo};
+pub use self::filter::RemoveWills;
 pub use self::read::{BackupReader, Contents};
 
 pub(super) use self::restore::{finish_restore, has_unfinished_restore, unmovable_part};
@@ -50,6 +57,10 @@ pub struct Backup {
     replay_from: LogOffset,
     /// A snapshot of each keyspace of the database.
     spaces: Vec<(Space, Rows)>,
+    /// The same snapshot again, and the messages that links have pinned, to find the [`Needs`].
+    referrers: (Vec<(Space, Rows)>, Vec<Place>),
+    policy: HistoryPolicy,
+    remove_wills: Option<RemoveWills>,
     /// Keeps the segments from being removed until they are copied.
     hold: Arc<LogHold>,
     source: Backups,
@@ -64,6 +75,9 @@ impl Backups {
     /// Starts a backup. Returns `None` if another one is running. This call blocks.
     pub fn start(&self) -> Result<Option<Backup>, StorageError> {
         let checkpointer = &self.checkpointer;
+        // The backup must have each erasure that it applies, so these are read before the log.
+        let policy = checkpointer.recorder.policy().unwrap_or_default();
+        let policy = HistoryPolicy { erasures: policy.erasures.snapshot(), ..(*policy).clone() };
         // Checkpoint first, so that the restored broker has less to replay.
         checkpointer.write(CheckpointKind::Early)?;
         // While this is locked, no checkpoint changes the database or removes segments.
@@ -73,6 +87,8 @@ impl Backups {
         }
         let spaces = checkpointer.database.snapshot()?;
         let segments = checkpointer.wal.segments();
+        let pinned = checkpointer.links.pinned(&(LogOffset::ZERO..LogOffset::MAX));
+        let referrers = (checkpointer.database.snapshot()?, pinned);
         let replay_from = progress.last.applied.min(progress.last.committed);
         let hold = Arc::new(LogHold::new(checkpointer.wal.first(), checkpointer.wal.end()));
         progress.retention.hold = Arc::downgrade(&hold);
@@ -85,11 +101,27 @@ impl Backups {
             format: checkpointer.links.format(),
             expected_bytes: log_bytes + database_bytes,
         };
-        Ok(Some(Backup { info, segments, replay_from, spaces, hold, source: self.clone() }))
+        Ok(Some(Backup {
+            info,
+            segments,
+            replay_from,
+            spaces,
+            referrers,
+            policy,
+            remove_wills: None,
+            hold,
+            source: self.clone(),
+        }))
     }
 }
 
 impl Backup {
+    /// The history has earlier rows of sessions, which this crate cannot decode.
+    #[must_use]
+    pub fn without_past_wills(self, remove_wills: RemoveWills) -> Self {
+        Self { remove_wills: Some(remove_wills), ..self }
+    }
+
     /// Writes the backup to `out`. This call blocks. If the backup fails, it ends with a `Failed`
     /// block that contains the error message.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
@@ -108,22 +140,29 @@ impl Backup {
 
     fn write_blocks(mut self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
         out.block(BlockKind::Info, &self.info.encode())?;
-        self.write_log(out)?;
+        let (snapshot, pinned) = std::mem::take(&mut self.referrers);
+        let filter = Filter {
+            policy: self.policy.clone(),
+            needs: Needs::find(snapshot, &pinned)?,
+            replay_from: self.replay_from,
+            remove_wills: self.remove_wills,
+        };
+        self.write_log(&filter, out)?;
         for (space, rows) in std::mem::take(&mut self.spaces) {
-            self.write_space(space, rows, out)?;
+            self.write_space(space, rows, &filter, out)?;
         }
         self.write_events(out)
     }
 
     /// Writes the log. It comes first in the backup, so that its segments can be removed early.
-    fn write_log(&self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
+    fn write_log(&self, filter: &Filter, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
         for (index, segment) in self.segments.iter().enumerate() {
             self.hold.release_below(segment.base);
             let next = self.segments.get(index + 1);
             let wal = &self.source.checkpointer.wal;
             let is_last = next.is_none();
             let is_replayed = next.is_none_or(|next| next.base > self.replay_from);
-            let (name, file, length) = match wal.open_segment(segment, is_last) {
+            let (name, mut copy) = match wal.copy_segment(segment, is_last) {
                 Err(StorageError::Damaged(missing)) if !is_replayed => {
                     self.hold.check().map_err(BackupError::new)?;
                     self.source.checkpointer.damage.report(&missing);
@@ -132,17 +171,16 @@ impl Backup {
                 opened => opened?,
             };
             out.block(BlockKind::File, format!("log/{name}").as_bytes())?;
-            let (mut offset, mut buffer) = (0, vec![0; BATCH_BYTES]);
-            while offset < length {
-                let wanted = (length - offset).min(BATCH_BYTES as u64) as usize;
-                let count = file.read_at(&mut buffer[..wanted], offset)?;
-                if count == 0 {
-                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            loop {
+                let part = copy.next_part::<BackupError>(&mut |offset, kind, body| {
+                    Ok(filter.frame(offset, kind, body)?)
+                })?;
+                if part.is_empty() {
+                    break;
                 }
                 // If the backup was cancelled, the file may have been reused for other messages.
                 self.hold.check().map_err(BackupError::new)?;
-                out.block(BlockKind::Data, &buffer[..count])?;
-                offset += count as u64;
+                part.chunks(BATCH_BYTES).try_for_each(|data| out.block(BlockKind::Data, data))?;
             }
             // The restored broker refuses to start if a frame that it must replay is damaged, so
             // check those now. Earlier damage only loses the affected messages.
@@ -177,12 +215,15 @@ impl Backup {
         &self,
         space: Space,
         rows: Rows,
+        filter: &Filter,
         out: &mut BlockWriter<'_>,
     ) -> Result<(), BackupError> {
         out.block(BlockKind::Keyspace, keyspace_name(space).as_bytes())?;
         let mut block = Vec::new();
         for row in rows {
             let (key, value) = row?;
+            // A record that cannot be decoded stays, so that the restored broker reports it.
+            let value = filter.record(space, &key, &value).ok().flatten().unwrap_or(value);
             put_row(&mut block, &key, &value);
             if block.len() >= BATCH_BYTES {
                 self.hold.check().map_err(BackupError::new)?;

@@ -102,6 +102,10 @@ pub(crate) fn key(kind: Kind, block: u64, record: u64) -> Vec<u8> {
         .concat()
 }
 
+pub(crate) fn has_kind(key: &[u8], kind: Kind) -> bool {
+    key.strip_prefix(&QUEUE_NUMBER.to_be_bytes()).and_then(<[u8]>::first) == Some(&(kind as u8))
+}
+
 /// Without this record, all others are ignored and deleted.
 pub(crate) fn header_key() -> Vec<u8> {
     key(Kind::Header, 0, 0)

@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::{self, Write};
 
+use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{FIRST, device_queue, text};
 use tempfile::TempDir;
 
 use super::harness::{Harness, numbers, settings};
-use crate::{BackupReader, Embedded};
+use crate::{BackupReader, Embedded, EmbeddedSettings};
 
 /// Runs `change` after the first write to the backup that ends with `marker`.
 struct HookedWriter<F> {
@@ -81,6 +82,30 @@ async fn later_changes_are_not_part_of_a_backup() {
     assert!(engine.embedded.checkpointer.wal.first() > log_start, "the segments are removed now");
     assert_eq!(restore_and_read(&bytes).await, numbers(1..201));
     assert_eq!(engine.read().await, numbers(201..202));
+}
+
+/// The delivered messages share their frames with waiting ones. Some frames are relocated, and
+/// others remain in the unused parts of reused files. The queue's key is stored as a long one.
+#[tokio::test]
+async fn only_the_waiting_payloads_of_excluded_topics_are_in_a_backup() {
+    let mut engine = Harness::new(EmbeddedSettings { max_log_bytes: 100 << 10, ..settings() });
+    engine.queue = device_queue(&"c".repeat(65_535));
+    engine.open_queue().await;
+    for number in 0..100 {
+        let delivered = "delivered".repeat(1 + number * 97 % 500);
+        engine.publish(&[&(2 * number + 1).to_string(), &delivered]).await;
+        engine.route().await;
+        engine.checkpoint();
+    }
+    let even = Vec::from_iter((2..=200).step_by(2));
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &even, 201);
+    assert!(engine.database.bytes(Space::Relocated) > 0);
+
+    let (backup, folder) = (engine.back_up_excluded(), TempDir::new().expect("a folder"));
+    assert!(!String::from_utf8_lossy(&backup).contains("delivered"));
+    let engine = engine.restore(&backup, folder.path());
+    assert_eq!(engine.read().await, Vec::from_iter(numbers(1..201).into_iter().step_by(2)));
+    assert_eq!(engine.stores.log.damage(), None);
 }
 
 /// The event log may delete its oldest file after the backup has opened it.

@@ -1,12 +1,13 @@
 //! An engine for tests, with a simulated disk and an in-memory database. Regular checkpoints are an
 //! hour apart, so tests request the checkpoints that they need.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::{
-    AppendOutcome, Durability, LogBatch, LogConsumer, LogItem, MessageRef, Position, QueueAppend,
-    QueueEntry, QueueKey, SourceId, Stores,
+    AppendOutcome, Durability, HistoryPolicy, LogBatch, LogConsumer, LogItem, MessageRef, Position,
+    QueueAppend, QueueEntry, QueueKey, SourceId, Stores,
 };
 use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue, text};
@@ -14,7 +15,7 @@ use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::chunks::visit_chunk;
 use crate::records::chunk_first_seq;
-use crate::{Embedded, EmbeddedSettings};
+use crate::{BackupReader, Embedded, EmbeddedSettings};
 
 pub(super) struct Harness {
     pub(super) disk: SimDisk,
@@ -74,6 +75,25 @@ impl Harness {
         let (disk, database) = (disk.crash(), Arc::new(database.crash(0)));
         drop(embedded);
         Self::with_storage(disk, database, settings)
+    }
+
+    /// Makes a backup in which all topics are excluded from the history.
+    pub(super) fn back_up_excluded(&self) -> Vec<u8> {
+        let policy = HistoryPolicy { excluded: vec!["#".into()], ..HistoryPolicy::default() };
+        self.stores.history.set_policy(policy);
+        let backup = self.embedded.backups(Path::new("no-events")).start().expect("starts");
+        let mut bytes = Vec::new();
+        backup.expect("no other one is running").write(&mut bytes).expect("writes");
+        bytes
+    }
+
+    /// Continues with the backup, on a real disk.
+    pub(super) fn restore(self, backup: &[u8], folder: &Path) -> Self {
+        let backup = BackupReader::open(backup).expect("is a backup");
+        backup.restore(folder, false, &[], &mut |_| {}).expect("restores");
+        let (embedded, stores) = Embedded::open(folder, self.settings.clone()).expect("opens");
+        let (_, consumer) = stores.local_log.as_ref().unwrap().consumer(0);
+        Self { embedded, stores, consumer, ..self }
     }
 
     pub(super) async fn append(&mut self, texts: &[&str]) -> AppendOutcome {

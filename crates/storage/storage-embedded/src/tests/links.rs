@@ -13,6 +13,7 @@ use sluice_storage::{
 use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{FIRST, device_queue, text};
 use sluice_storage_testing::simulated::{Random, SimDisk};
+use tempfile::TempDir;
 
 use super::harness::{Harness, settings};
 use crate::EmbeddedSettings;
@@ -98,8 +99,12 @@ impl Harness {
     }
 
     async fn queued(&self, number: u64) -> Vec<QueuedMessage> {
+        self.queued_after(number, 0).await
+    }
+
+    async fn queued_after(&self, number: u64, after: u64) -> Vec<QueuedMessage> {
         let queues = &self.stores.queues.session;
-        queues.read(&queue(number), FIRST, 0, 1000, usize::MAX).await.expect("reads").messages
+        queues.read(&queue(number), FIRST, after, 1000, usize::MAX).await.expect("reads").messages
     }
 
     async fn remove(&self, number: u64, seq: u64) {
@@ -184,7 +189,7 @@ async fn a_message_that_only_members_remember_is_written_again_once() {
 }
 
 /// INV-2: whatever the order of copies, removals, checkpoints and crashes, no original is deleted
-/// while a copy needs it.
+/// while a copy needs it, nor left out of a backup.
 #[tokio::test]
 async fn every_linked_message_stays_readable() {
     const QUEUES: u64 = 3;
@@ -225,14 +230,24 @@ async fn every_linked_message_stays_readable() {
             }
             assert_eq!(engine.stores.log.damage(), None, "seed {seed}, step {step}");
         }
+        let assert_readable = async |engine: &Harness| {
+            let mut missing = expected.clone();
+            for number in 0..QUEUES {
+                let mut after = 0;
+                while let page @ [.., last] = &engine.queued_after(number, after).await[..] {
+                    page.iter().for_each(|it| _ = missing.remove(&(number, text(&it.message))));
+                    after = last.seq;
+                }
+            }
+            assert_eq!((missing.len(), engine.stores.log.damage()), (0, None), "seed {seed}");
+        };
+        let (backup, folder) = (engine.back_up_excluded(), TempDir::new().expect("a folder"));
         engine.turn_over().await;
         let engine = engine.crash();
-        for number in 0..QUEUES {
-            for entry in engine.queued(number).await {
-                expected.remove(&(number, text(&entry.message)));
-            }
-        }
-        assert_eq!((expected.len(), engine.stores.log.damage()), (0, None), "seed {seed}");
+        assert_readable(&engine).await;
+        let mut engine = engine.restore(&backup, folder.path());
+        engine.publish_and_route(&["last"]).await;
+        assert_readable(&engine).await;
     }
 }
 

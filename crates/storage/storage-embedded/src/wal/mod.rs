@@ -9,6 +9,7 @@
 //! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it. A
 //! complete segment ends with a *seal*, a frame that says that the log continues in the next one.
 
+mod copy;
 mod emptying;
 mod format;
 mod frame_reader;
@@ -42,7 +43,7 @@ use parking_lot::Mutex;
 use sluice_storage::{
     AppendCallback, AppendSource, Durability, LogIncarnation, LogOffset, StorageError,
 };
-use sluice_storage_io::{Disk, DiskFile};
+use sluice_storage_io::Disk;
 
 use self::group_commit::GroupCommit;
 use self::reserve::Reserve;
@@ -52,6 +53,7 @@ use self::writer::{AppendReply, Submission, Writer};
 use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
 use super::driver::{Driver, LoopHandle};
 
+pub(crate) use copy::SegmentCopy;
 pub(crate) use emptying::EMPTIED_BYTES;
 pub use lock::FolderLock;
 pub use real_disk::RealDisk;
@@ -257,15 +259,15 @@ impl Wal {
         self.inner.segments.infos()
     }
 
-    /// Opens a segment for copying. Returns the file name, the file, and the number of bytes to
-    /// copy. If the segment `is_last`, it is still being written, so that number covers only the
-    /// frames below `segment.end`. Blocks.
-    pub fn open_segment(
+    /// Opens a segment for copying. Also returns the name of its file. If the segment `is_last`,
+    /// it is still being written, so the copy has only the frames below `segment.end`. Blocks.
+    pub(crate) fn copy_segment(
         &self,
         segment: &SegmentInfo,
         is_last: bool,
-    ) -> Result<(String, Arc<dyn DiskFile>, u64), StorageError> {
-        self.inner.segments.open_file(segment, is_last)
+    ) -> Result<(String, SegmentCopy), StorageError> {
+        let (name, file, bytes) = self.inner.segments.open_file(segment, is_last)?;
+        Ok((name, SegmentCopy::new(file, segment.base, bytes, self.incarnation())))
     }
 
     /// Fails if a segment has damage that would keep [`Self::open`] from replaying it from

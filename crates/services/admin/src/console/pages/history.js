@@ -93,7 +93,7 @@ const edit = ({ enabled, maxAgeSeconds, maxBytes, excludedTopics }, onDone) => a
     field('Maximum age (hours)', amount('hours', maxAgeSeconds / HOUR_SECONDS)),
     field('Maximum size (MiB)', amount('mib', maxBytes / MIB), 'At either limit, the oldest messages are deleted.'),
     field('Excluded topics', h('textarea', { name: 'excluded', rows: 3, spellcheck: 'false' }, excludedTopics.join('\n')),
-      'One topic filter per line. Nobody can browse or replay these messages, but they stay on disk as long as the others.'),
+      'One topic filter per line. Nobody can browse or replay these messages, and backups omit the delivered ones. They stay on disk as long as the others.'),
     h('p', 'Only administrators, and viewers whom you allow it, can browse past payloads. The audit log records who does.'),
   ],
   submit: enabled ? 'Save' : 'Turn on',
