@@ -9,6 +9,10 @@ use crate::{ProtocolVersion, ReasonCode};
 /// The protocol names of CONNECT, each with its length.
 const PROTOCOL_NAMES: [&[u8]; 2] = [b"\0\x04MQTT", b"\0\x06MQIsdp"];
 
+/// [`connect_starts`] recognizes a CONNECT by at most this many bytes: its fixed header and its
+/// protocol name.
+pub const CONNECT_MARK_BYTES: usize = 5 + PROTOCOL_NAMES[1].len();
+
 const V3_RETURN_CODES: [&str; 6] = [
     "accepted",
     "unacceptable protocol version",
@@ -48,9 +52,10 @@ pub fn packet_name(first_byte: u8) -> &'static str {
 /// Describes a valid packet. In an invalid one, any field could contain a secret: use
 /// [`visible_bytes`] instead. `with_payloads` includes payloads, and the properties of messages.
 pub fn describe(start: &[u8], version: ProtocolVersion, with_payloads: bool) -> Description<'_> {
+    let start = before_inner_connect(start);
     let Some((header_len, remaining)) = fixed_header(start) else { return Description::default() };
     let Some(kind) = PacketType::of(start[0]) else { return Description::default() };
-    let body = before_connect(&start[header_len..]);
+    let body = &start[header_len..];
     let mut walk = Walk { kind, version, with_payloads, found: Description::default() };
     let mut reader = PacketReader::new(body);
     let is_complete = walk.packet(start[0], &mut reader).is_some();
@@ -67,13 +72,14 @@ pub fn describe(start: &[u8], version: ProtocolVersion, with_payloads: bool) -> 
 /// The first bytes of an invalid packet from this client, as far as they cannot be a secret. Any
 /// length in the packet may be wrong, so without `with_payloads`, they cannot be a payload either.
 pub fn visible_bytes<'a>(start: &'a [u8], client_id: &str, with_payloads: bool) -> &'a [u8] {
+    let start = before_inner_connect(start);
     let (header_len, _) = fixed_header(start).unwrap_or((start.len().min(5), 0));
     let len = match start.first().and_then(|first| PacketType::of(*first)) {
         // A password looks like this if the Remaining Length of its CONNECT has left it out.
         None => header_len.min(2),
         Some(PacketType::Connect) => visible_len_of_connect(start, client_id).unwrap_or(header_len),
         Some(kind) if kind == PacketType::Auth || !with_payloads => header_len,
-        Some(_) => header_len + before_connect(&start[header_len..]).len(),
+        Some(_) => start.len(),
     };
     &start[..len]
 }
@@ -112,13 +118,20 @@ fn fixed_header(start: &[u8]) -> Option<(usize, usize)> {
     Some((1 + digits.len(), remaining))
 }
 
+/// The positions at which a CONNECT starts, regardless of the boundaries of packets.
+pub fn connect_starts(bytes: &[u8]) -> impl Iterator<Item = usize> {
+    let is_connect = |rest: &[u8]| {
+        PacketType::of(rest[0]) == Some(PacketType::Connect)
+            && fixed_header(rest).is_some_and(|(header_len, _)| {
+                PROTOCOL_NAMES.iter().any(|name| rest[header_len..].starts_with(name))
+            })
+    };
+    (0..bytes.len()).filter(move |at| is_connect(&bytes[*at..]))
+}
+
 /// A device that starts over in the middle of a packet makes its CONNECT a part of that packet.
-fn before_connect(body: &[u8]) -> &[u8] {
-    let is_connect = |at: &usize| PROTOCOL_NAMES.iter().any(|name| body[*at..].starts_with(name));
-    let is_after_header =
-        |at: &usize| body[at.saturating_sub(5)..*at].iter().any(|byte| byte >> 4 == 1);
-    let start = (0..body.len()).filter(is_connect).find(is_after_header);
-    &body[..start.unwrap_or(body.len())]
+fn before_inner_connect(packet: &[u8]) -> &[u8] {
+    &packet[..connect_starts(packet).find(|at| *at > 0).unwrap_or(packet.len())]
 }
 
 fn keep_alive_end(connect: &[u8]) -> Option<usize> {

@@ -23,7 +23,8 @@ mod writer;
 
 pub use decode::{MAX_FILTERS, decode};
 pub use describe::{
-    Description, FieldValue, describe, hex, is_connect_of, packet_name, visible_bytes,
+    CONNECT_MARK_BYTES, Description, FieldValue, connect_starts, describe, hex, is_connect_of,
+    packet_name, visible_bytes,
 };
 pub use encode::{EncodeLimits, PublishHeader, connack_v3_code, encode, encode_ack, encode_within};
 pub use error::{DecodeError, DecodeErrorKind, EncodeError};

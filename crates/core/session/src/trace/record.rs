@@ -28,6 +28,7 @@ pub(super) enum Event {
     Opened(String),
     Packet(Packet),
     Closed(String),
+    Notice(&'static str),
     Skipped(u64),
 }
 
@@ -52,7 +53,7 @@ impl Record {
             + match &self.event {
                 Event::Opened(text) | Event::Closed(text) => text.len(),
                 Event::Packet(packet) => packet.start.len(),
-                Event::Skipped(_) => 0,
+                Event::Notice(_) | Event::Skipped(_) => 0,
             }
     }
 
@@ -66,6 +67,7 @@ impl Record {
         let entry = match &self.event {
             Event::Opened(text) => TraceEntry::new(TraceEntryKind::Opened, text),
             Event::Closed(text) => TraceEntry::new(TraceEntryKind::Closed, text),
+            Event::Notice(text) => TraceEntry::new(TraceEntryKind::Notice, text),
             Event::Skipped(count) => TraceEntry::skipped(*count),
             Event::Packet(packet) => packet.describe(own_id, with_payloads),
         };
@@ -112,7 +114,7 @@ pub enum TraceEntryKind {
     Packet,
     Closed,
     Skipped,
-    /// A node takes no part in the trace, or begins to.
+    /// A node takes no part in the trace, or begins to, or packets are withheld.
     Notice,
     Ended,
 }

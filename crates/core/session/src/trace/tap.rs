@@ -9,8 +9,11 @@ use sluice_mqtt::codec::{self, MAX_PACKET_SIZE, Peer};
 
 use super::buffer::TraceBuffer;
 use super::record::{Event, KEPT_BYTES, Packet, Record};
+use super::restart::{Restart, RestartFinder};
 
 const INCOMPLETE: &str = "the connection ended before this packet was complete";
+const RESTARTED: &str = "the client has sent a CONNECT inside another packet; its further packets \
+                         are not shown, because they can contain its password";
 /// The types of PUBLISH and its four acknowledgements.
 const ROUTINE_TYPES: std::ops::RangeInclusive<u8> = 3..=7;
 
@@ -28,7 +31,8 @@ struct State {
     /// The records of a handshake, until the login has shown which client this is.
     held: Option<Vec<Arc<Record>>>,
     traces: Vec<Weak<TraceBuffer>>,
-    /// After an invalid packet, nobody knows where the next one starts.
+    restarts: RestartFinder,
+    /// After an invalid packet or a restart, nobody knows where the next packet starts.
     has_failed: bool,
 }
 
@@ -93,8 +97,7 @@ impl Tap {
                     }
                 };
             let (packet, later) = rest.split_at(size);
-            state.has_failed = error.is_some();
-            self.add_packet(&mut state, Peer::Client, [packet, &[]], error.map(|it| it.detail));
+            self.add_received(&mut state, packet, error.map(|it| it.detail));
             rest = later;
             if state.held.is_some() {
                 break;
@@ -108,8 +111,8 @@ impl Tap {
         let was_unused = self.state.lock().is_unused();
         let rest = &bytes[self.received(bytes, max_packet_bytes)..];
         let mut state = self.state.lock();
-        if !rest.is_empty() && !was_unused && !std::mem::replace(&mut state.has_failed, true) {
-            self.add_packet(&mut state, Peer::Client, [rest, &[]], Some(INCOMPLETE));
+        if !rest.is_empty() && !was_unused && !state.has_failed {
+            self.add_received(&mut state, rest, Some(INCOMPLETE));
         }
         bytes.len()
     }
@@ -121,6 +124,18 @@ impl Tap {
 
     pub(crate) fn closed(&self, reason: &str) {
         self.add(&mut self.state.lock(), false, || Event::Closed(format!("closed: {reason}")));
+    }
+
+    fn add_received(&self, state: &mut State, packet: &[u8], error: Option<&'static str>) {
+        let restart = state.restarts.find(packet);
+        state.has_failed = error.is_some() || restart.is_some();
+        // The description of a packet ends at a CONNECT that begins in it.
+        if !matches!(restart, Some(Restart::InEarlierPacket)) {
+            self.add_packet(state, Peer::Client, [packet, &[]], error);
+        }
+        if restart.is_some() {
+            self.add(state, false, || Event::Notice(RESTARTED));
+        }
     }
 
     fn add_packet(
