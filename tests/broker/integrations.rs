@@ -1000,8 +1000,12 @@ fn metrics_show_the_results_and_the_lag() {
     for payload in ["1", "invalid", "3"] {
         publisher.publish("t", payload, 1);
     }
-    let metric =
-        |name, labels| broker.metric(&format!(r#"{name}{{integration="warehouse"{labels}}}"#));
+    let operator = Operator::login(&broker);
+    let metric = |name, labels| {
+        let series = format!(r#"{name}{{integration="warehouse"{labels}}} "#);
+        let page = operator.get("/actuator/prometheus").text;
+        page.lines().find_map(|line| line.strip_prefix(&series)?.parse::<f64>().ok())
+    };
     broker.eventually("the messages wait", |_| {
         metric("integrationLagMsgs", "") == Some(3.0)
             && metric("integrationLagSeconds", "") > Some(0.0)

@@ -106,7 +106,7 @@ async fn prometheus_reply(State(endpoint): State<MetricsEndpoint>, request: Part
     let is_operator = caller.is_some_and(|caller| caller.tenant().is_none());
     let render = move || {
         metrics::READY.set(health.components().iter().all(|part| is_ready(part.status)).into());
-        if is_operator { metrics::render() } else { metrics::render_without_tenants() }
+        if is_operator { metrics::render() } else { metrics::render_public() }
     };
     match tokio::task::spawn_blocking(render).await {
         Ok(Ok(page)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),

@@ -87,10 +87,13 @@ pub fn render() -> Result<String, prometheus::Error> {
     TextEncoder::new().encode_to_string(&registry()?.gather())
 }
 
-/// Like [`render`], for readers who may be tenants themselves.
-pub fn render_without_tenants() -> Result<String, prometheus::Error> {
+/// Like [`render`], without the series that name a tenant or an integration.
+pub fn render_public() -> Result<String, prometheus::Error> {
     let mut families = registry()?.gather();
-    families.retain(|family| tenant_metrics(family.name()).is_none());
+    families.retain(|family| {
+        let mut labels = family.get_metric().iter().flat_map(proto::Metric::get_label);
+        !labels.any(|label| matches!(label.name(), "tenant" | "integration"))
+    });
     TextEncoder::new().encode_to_string(&families)
 }
 

@@ -15,7 +15,7 @@ mod tenants;
 mod values;
 
 pub use authentications::Authentications;
-pub use export::{CONTENT_TYPE, render, render_without_tenants};
+pub use export::{CONTENT_TYPE, render, render_public};
 pub use health::{set_certificate_expiry, set_disk_free_bytes, set_problems};
 pub use integrations::{IntegrationMetrics, observe_integrations};
 pub use process::{cpu_seconds, resident_bytes};

@@ -92,6 +92,10 @@ default 8083). Each node reports its own values. Sluice comes with
 [alert rules](problems.md#alert-with-prometheus).
 [Limits](limits.md#dropped-messages) explains the most important metrics.
 
+Series with the label `integration` or `tenant` need a login. Create an
+[API key](administrators.md#api-keys) outside all tenants, and give it to Prometheus as
+`authorization: {credentials_file: FILE}` in the scrape configuration.
+
 Many metric names, labels and drop reasons come from TBMQ, another MQTT broker, for compatibility
 with its dashboards. The label `consumerId` is always `0`. In metrics that count by result,
 `statsName` is `successfulMsgs`, `failedMsgs` or `totalMsgs` (all messages).
