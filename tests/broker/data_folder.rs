@@ -2,15 +2,20 @@
 
 use std::fs;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 
+use sluice_harness::operator;
+use sluice_harness::programs::sluice;
 use sluice_harness::support::{Broker, Client, Connect, Start};
 use sluice_mqtt::ClientId;
 use sluice_storage::QueueKey;
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
 use sluice_storage_testing::contract::FIRST;
+
+use crate::backup::{back_up, restore, succeeds};
+use crate::repair::repair;
 
 /// Expects startup to fail, and the log output to contain all of `words`.
 #[track_caller]
@@ -50,7 +55,7 @@ fn an_unusable_data_folder_aborts_startup() {
     if !rustix::process::geteuid().is_root() {
         let read_only = parent.path().join("read-only");
         fs::create_dir(&read_only).unwrap();
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o555);
+        let mode = PermissionsExt::from_mode(0o555);
         fs::set_permissions(&read_only, mode).unwrap();
         folders.push(read_only.join("data"));
     }
@@ -68,6 +73,58 @@ fn an_unusable_data_folder_aborts_startup() {
 fn other_users_cannot_read_a_new_data_folder() {
     let broker = Broker::start();
     assert_eq!(fs::metadata(broker.data()).unwrap().mode() & 0o027, 0);
+}
+
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
+}
+
+/// Like a mount point, the folder exists, and everybody may enter it.
+#[test]
+fn other_users_cannot_read_the_data_in_an_existing_folder() {
+    let open = |path: &Path| fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
+    let open_folder = || {
+        let folder = tempfile::TempDir::new().unwrap();
+        open(folder.path());
+        folder
+    };
+    let expect_private = |folder: &Path, after: &str| {
+        assert!(folder.join("state").exists(), "after {after}");
+        for path in entries(folder) {
+            let has_no_data = path.ends_with("LOCK") || path.ends_with("FORMAT");
+            let mode = fs::metadata(&path).unwrap().mode();
+            assert!(has_no_data || mode & 0o007 == 0, "after {after}: {}", path.display());
+        }
+        assert_eq!(fs::metadata(folder).unwrap().mode() & 0o777, 0o755, "after {after}");
+    };
+    let [data, restored, imported] = [(); 3].map(|()| open_folder());
+    let (data, restored, imported) = (data.path(), restored.path(), imported.path());
+    let mut broker = operator::setup().env("STORAGE_EMBEDDED_PATH", data.display()).start();
+    let backup = broker.folder().join("backup");
+    succeeds(&back_up(&broker, &backup));
+    broker.stop();
+    expect_private(data, "the first start");
+    succeeds(&restore(&backup, restored, &[]));
+    expect_private(restored, "a restore");
+
+    let as_earlier_release = || entries(data).filter(|it| it.is_dir()).for_each(|it| open(&it));
+    as_earlier_release();
+    fs::write(data.join("FORMAT"), "damaged").unwrap();
+    let repaired = repair(data, &[]);
+    assert!(data.join("before-repair-1").exists(), "{repaired:?}");
+    expect_private(data, "a repair");
+    as_earlier_release();
+    broker.start_again();
+    expect_private(data, "an upgrade");
+
+    let passwords = broker.folder().join("passwords");
+    fs::write(&passwords, "").unwrap();
+    let settings = format!("password_file {}\n", passwords.display());
+    fs::write(broker.folder().join("mosquitto.conf"), settings).unwrap();
+    let mut import = Command::new(sluice());
+    import.args(["import", "mosquitto", "mosquitto.conf"]).current_dir(broker.folder());
+    succeeds(&import.env_clear().env("STORAGE_EMBEDDED_PATH", imported).output().unwrap());
+    expect_private(imported, "an import");
 }
 
 #[test]

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage::{BoxFuture, EventLog, StorageError, StoredEvent};
 
+use crate::private_folders;
+
 /// How many files are kept. They share the size limit equally.
 const FILES: u64 = 8;
 /// The low bits of a position hold the offset, and the others the file number.
@@ -94,7 +96,7 @@ impl Files {
             Some(number) if !is_full(number)? => number,
             last => {
                 let next = last.unwrap_or(0) + 1;
-                fs::create_dir_all(&self.folder)?;
+                private_folders::create(&self.folder)?;
                 numbers.push(next);
                 next
             }

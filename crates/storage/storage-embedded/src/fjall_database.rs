@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 use crate::fjall_journal::{self, Journal};
 use crate::keyspaces::KEYSPACES;
-use crate::long_keys;
 use crate::state_files::StateFiles;
 use crate::state_files::files::io_error;
+use crate::{long_keys, private_folders};
 
 /// The maximum number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
@@ -180,6 +180,7 @@ fn create(path: &Path, cache_bytes: u64) -> Result<(), StorageError> {
     if new.exists() {
         fs::remove_dir_all(&new).map_err(failed)?;
     }
+    private_folders::create(&new).map_err(failed)?;
     drop(OpenDatabase::new(&new, cache_bytes)?);
     fs::rename(&new, path).map_err(failed)?;
     let parent = path.parent().unwrap_or(path);

@@ -53,6 +53,7 @@ mod long_keys;
 mod losses;
 mod pointer_index;
 mod pointers;
+mod private_folders;
 mod publish_log;
 mod queue;
 mod queue_bytes;

@@ -44,7 +44,7 @@ use super::state_files::files::io_error;
 use super::tables::{EmbeddedTables, Tables};
 use super::unfinished_repair::refuse_unfinished_repair;
 use super::wal::{CheckedLog, FolderLock, Frame, FrameKind, Wal};
-use super::{Driver, Embedded, EmbeddedSettings, format_file};
+use super::{Driver, Embedded, EmbeddedSettings, format_file, private_folders};
 
 /// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
 /// times this factor. This limits the CPU time that checkpoints use when many queues are busy.
@@ -90,6 +90,7 @@ impl Embedded {
             format_file::write(path, &DataFormat::current()).map_err(io_error(path))?;
         }
         lock.mark_in_use().map_err(io_error(path))?;
+        private_folders::close_existing(path);
         startup.step("opening the state database");
         let CheckedFolder { state, log, disk } = checked;
         let database = match state {

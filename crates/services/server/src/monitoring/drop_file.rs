@@ -2,8 +2,9 @@
 //! restart.
 
 use std::cmp::Reverse;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -85,7 +86,9 @@ impl DropFile {
 
     /// Returns the size of the file.
     fn save(&self) -> io::Result<u64> {
-        self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        // The folder also gets the audit log, which other users must not read.
+        let create = |folder| DirBuilder::new().recursive(true).mode(0o750).create(folder);
+        self.path.parent().map_or(Ok(()), create)?;
         let temporary = self.path.with_extension("new");
         let bytes = self.write(&temporary).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
         fs::rename(temporary, &self.path)?;

@@ -18,10 +18,10 @@ use super::file::BackupError;
 use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_database::FjallDatabase;
-use crate::format_file;
 use crate::records::row_record;
 use crate::unfinished_repair::refuse_unfinished_repair;
 use crate::wal::FolderLock;
+use crate::{format_file, private_folders};
 
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
@@ -64,6 +64,7 @@ impl<R: Read> BackupReader<R> {
         sync_folder(folder)?;
         format_file::write(folder, &format)?;
         finish_restore(folder)?;
+        private_folders::close_existing(folder);
         lock.clear_in_use_mark()?;
         Ok(contents)
     }
@@ -75,7 +76,7 @@ impl<R: Read> BackupReader<R> {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
         for part in ["log", "events"] {
-            fs::create_dir_all(folder.join(part))?;
+            private_folders::create(&folder.join(part))?;
         }
         let mut target = RestoredFolder {
             folder: folder.to_owned(),

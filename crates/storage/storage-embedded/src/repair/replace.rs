@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::private_folders;
 use crate::state_files::files::if_exists;
 use crate::unfinished_repair::{REPAIRED, REPORT};
 
@@ -21,7 +22,7 @@ const NEW: &str = "new";
 pub(super) fn prepare(folder: &Path) -> io::Result<PathBuf> {
     discard(folder)?;
     let new = folder.join(REPAIRING).join(NEW);
-    fs::create_dir_all(new.join("log"))?;
+    private_folders::create(&new.join("log"))?;
     Ok(new)
 }
 
@@ -69,7 +70,8 @@ pub(crate) fn remaining_moves(folder: &Path) -> io::Result<Vec<(PathBuf, PathBuf
 
 /// Moves the committed files into place. Returns the folder with the originals.
 pub(super) fn finish(folder: &Path) -> io::Result<PathBuf> {
-    fs::create_dir_all(folder.join("log"))?;
+    private_folders::create(&folder.join("log"))?;
+    private_folders::close_existing(folder);
     sync(folder)?;
     for (from, to) in remaining_moves(folder)? {
         fs::rename(&from, &to)?;

@@ -9,11 +9,11 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{FlockOperation, OFlags, flock};
 use sluice_storage::StorageError;
 
+use crate::private_folders;
+
 /// While the folder is in use, `LOCK` contains this text, followed by the file's creation time.
 const IN_USE: &str = "in use, created at ";
 
-/// Only the owner and the group may read the folder: it contains messages and password hashes.
-const FOLDER_MODE: u32 = 0o750;
 /// Missing parents get the default permissions, as with `mkdir -p`. The umask restricts them.
 const PARENT_MODE: u32 = 0o777;
 
@@ -31,7 +31,8 @@ impl FolderLock {
         let unavailable = |failure: &str, error: io::Error| {
             StorageError::Unavailable(format!("{failure} {}: {error}", folder.display()))
         };
-        create(folder, FOLDER_MODE).map_err(|error| unavailable("cannot create folder", error))?;
+        create(folder, private_folders::MODE)
+            .map_err(|error| unavailable("cannot create folder", error))?;
         let mut options = File::options();
         options.create(true).truncate(false).read(true).write(true);
         // Do not follow symbolic links. `sluice import` and `sluice restore` may take this lock as
