@@ -143,6 +143,7 @@ fn an_export_fills_an_empty_broker() {
     let mut team = export_with_secrets(&source);
     let url = format!("http://127.0.0.1:{}/in?token={SECRET}", service.port());
     team.set("INTEGRATION_HTTP_RESTENDPOINTURL", &url);
+    team.set("INTEGRATION_HTTP_X_VERSION", "1.10");
     team.expect(&source, "apply --prune", 0, &["no changes"]);
     assert_eq!(audited(&first, &source), audit);
 

@@ -7,10 +7,12 @@ use serde_json::Value;
 
 use super::yaml::{descendants, keys_of};
 
-/// A header or Kafka property is secret if its name contains one of these. The broker hides only
-/// some of them from administrators.
-const SECRET_WORDS: [&str; 10] =
-    ["auth", "cookie", "credential", "jaas", "key", "pass", "pwd", "secret", "sig", "token"];
+/// Any other header can contain a key, whatever its name.
+const PUBLIC_HEADERS: [&str; 3] = ["accept", "content-type", "user-agent"];
+/// The names of Kafka's properties are fixed. Those with a secret contain one of these words.
+const KAFKA_SECRETS: [&str; 6] = ["jaas", "key", "oauthbearer", "password", "secret", "username"];
+const PUBLIC_CREDENTIALS: [&str; 6] =
+    ["type", "username", "caCert", "caCertFileName", "cert", "certFileName"];
 
 /// `{fromEnv: NAME}` or `{fromFile: PATH}`.
 pub(super) enum Reference<'a> {
@@ -54,31 +56,37 @@ impl<'a> Reference<'a> {
     }
 }
 
-/// The pointers to the secrets of an object. Null stands for a secret that the broker hides.
+/// The pointers to the values of an object that can contain a secret. Null stands for a secret that
+/// the broker hides.
 pub(super) fn pointers(object: &Value) -> Vec<String> {
     let is_secret = |(pointer, value): &(String, &Value)| {
         let keys = keys_of(pointer);
+        let text = value.as_str().filter(|text| !text.is_empty());
         match Vec::from_iter(keys.iter().map(String::as_str))[..] {
             ["password"] => true,
-            ["configuration", "clientConfiguration", "restEndpointUrl"] => {
-                let url = value.as_str().unwrap_or_default();
-                let server = url.split('/').nth(2).unwrap_or_default();
-                let query = url.split_once('?').map_or("", |(_, query)| query);
-                let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
-                server.contains('@') || names.any(|name| name == "code" || has_secret_word(name))
-            }
-            ["configuration", "clientConfiguration", _, name] => {
-                value.is_null() || (value.is_string() && has_secret_word(name))
-            }
+            ["configuration", "clientConfiguration", ref setting @ ..] => match setting {
+                [_, _] if value.is_null() => true,
+                ["restEndpointUrl"] => text.is_some_and(has_more_than_server),
+                ["body" | "receiveBody"] => text.is_some(),
+                ["headers" | "kafkaHeaders", name] => {
+                    text.is_some() && !PUBLIC_HEADERS.contains(&&*name.to_ascii_lowercase())
+                }
+                ["otherProperties", name] => {
+                    text.is_some() && KAFKA_SECRETS.iter().any(|word| name.contains(word))
+                }
+                ["credentials", name] => text.is_some() && !PUBLIC_CREDENTIALS.contains(name),
+                _ => false,
+            },
             _ => false,
         }
     };
     descendants(object).into_iter().filter(is_secret).map(|(pointer, _)| pointer).collect()
 }
 
-fn has_secret_word(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    SECRET_WORDS.iter().any(|word| name.contains(word))
+/// Whether a URL has a user, a path or a query.
+fn has_more_than_server(url: &str) -> bool {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.trim_end_matches('/').contains(['@', '/', '?', '#'])
 }
 
 /// For example `CREDENTIAL_ACME__PUMP_1_PASSWORD`. It depends only on the object's own names, so that
