@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::QueryParams;
+use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
@@ -120,19 +120,19 @@ struct WillBody {
     retain: bool,
     delay_seconds: u32,
     payload_size: usize,
-    /// The first 4 KiB, in base64.
-    payload: String,
+    /// The first 4 KiB, in base64. Null without the role ADMINISTRATOR or the grant `readHistory`.
+    payload: Option<String>,
 }
 
 impl WillBody {
-    fn new(will: WillView, scope: &Scope) -> Self {
+    fn new(will: WillView, scope: &Scope, with_payload: bool) -> Self {
         Self {
             topic: scope.shown_topic(&will.topic).to_owned(),
             qos: will.qos,
             retain: will.retain,
             delay_seconds: will.delay_s,
             payload_size: will.payload_bytes,
-            payload: STANDARD.encode(will.payload_start),
+            payload: with_payload.then(|| STANDARD.encode(will.payload_start)),
         }
     }
 }
@@ -142,13 +142,16 @@ impl WillBody {
     responses((status = 200, body = DetailsBody), (status = 404, body = ErrorBody)))]
 async fn details(
     State(api): State<Arc<Api>>,
-    scope: Scope,
+    Scoped(viewer, scope): Scoped<HistoryViewer>,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
 ) -> Result<Json<DetailsBody>, ApiError> {
     let client_id = scope.client_id(&client_id);
     let state = api.sessions.inspector().delivery_state(&client_id).await;
     let DeliverySnapshot { backlog, state } =
         state.ok_or_else(|| ApiError::not_found("session"))?;
+    let will = state
+        .will
+        .map(|will| WillBody::new(will, &scope, viewer.try_read_payloads("Will read", &client_id)));
     let (incoming, outgoing) = api.sessions.views().rate_limits();
     let view = scope.blocking(api, move |api, _| {
         api.sessions.views().view_blocking(&ClientId::new(&client_id))
@@ -168,7 +171,7 @@ async fn details(
         listener: state.connection.as_ref().map(|connection| connection.listener.clone()),
         traffic: state.connection.as_ref().map(|connection| connection.traffic.into()),
         connection: state.connection.map(Into::into),
-        will: state.will.map(|will| WillBody::new(will, &scope)),
+        will,
         credential: state.credential,
         incoming_rate_limit: incoming.as_ref().map(ToString::to_string),
         outgoing_rate_limit: outgoing.as_ref().map(ToString::to_string),

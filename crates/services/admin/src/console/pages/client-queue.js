@@ -84,12 +84,12 @@ export const emptyQueue = ({ clientId, connectionState }, waiting, onDone) => as
   },
 });
 
-/** @param {Message & { retain: boolean, delaySeconds: number }} will */
-export const willSection = (will) => h('section',
+/** @param {Omit<Message, 'payload'> & { payload: string | null, retain: boolean, delaySeconds: number }} will */
+export const willSection = ({ payload: text, ...will }) => h('section',
   h('header.section', h('h2', 'Will'),
-    button('Show', () => show(will.topic, payload(decode(will.payload), will.payloadSize)))),
+    text !== null && button('Show', () => show(will.topic, payload(decode(text), will.payloadSize)))),
   facts(
     ['Topic', topicLink(will.topic)],
-    ['Payload', clipped(preview(decode(will.payload)))],
+    ['Payload', text === null ? 'Hidden: you need the grant for payloads' : clipped(preview(decode(text)))],
     ['Options', [`QoS ${will.qos}`, will.retain && ', retained',
       will.delaySeconds > 0 && `, after ${duration(will.delaySeconds * 1000)}`]]));
