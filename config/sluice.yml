@@ -1421,7 +1421,7 @@ security:
     # password.
     refreshTokenExpTime: "${JWT_REFRESH_TOKEN_EXPIRATION_TIME:604800}"
     # [secret, default empty] Key that signs the tokens of administrators: base64 of at least 64
-    # bytes. If empty, Sluice generates a key at the first start, and stores it. TBMQ's
+    # bytes. If empty, Sluice generates a key, which backups leave out. TBMQ's
     # `tokenSigningKey` is ignored because its default is public.
     signing-key: "${SECURITY_JWT_SIGNING_KEY:}"
 

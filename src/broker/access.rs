@@ -8,8 +8,8 @@ use sluice_security::Anonymous;
 use sluice_storage::{HistoryChoice, Peers};
 use sluice_telemetry::LogFormat;
 
-use super::login_key;
 use super::node::Node;
+use super::{login_key, token_key};
 use crate::config::Config;
 use crate::error::BoxError;
 
@@ -40,7 +40,7 @@ pub(super) async fn prepare(
         LogFormat::Json => print_password_as_json,
     };
     login_key::load(node.security(), config);
-    node.accounts().prepare(show_password).await?;
+    node.accounts().prepare(token_key::load(config), show_password).await?;
     node.security().prepare().await?;
     log_anonymous_access(config, node.security().providers.enabled().can_authenticate());
     Ok(())
@@ -108,7 +108,8 @@ fn log_anonymous_access(config: &Config, is_authentication_enabled: bool) {
     }
 }
 
-/// Prints the password on standard output rather than in the log, which other people may read.
+/// Prints the password on standard output rather than in the log. systemd and Docker keep both, so
+/// the console has the first user replace it.
 fn print_password(administrator: &FirstAdministrator) {
     let FirstAdministrator { username, password } = administrator;
     let text = format!(

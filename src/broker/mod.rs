@@ -42,6 +42,7 @@ mod startup;
 mod storage;
 mod systemd;
 mod tenant_deletion;
+mod token_key;
 
 pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};

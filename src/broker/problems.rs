@@ -101,7 +101,7 @@ fn weak_passwords(accounts: &Accounts) -> Option<Finding> {
 /// Likewise names no key.
 fn expiring_keys(accounts: &Accounts) -> Option<Finding> {
     let (keys, now_ms) = (accounts.api_keys(), clock::wall_ms());
-    let is_expiring = keys.iter().any(|key| {
+    let is_expiring = keys.iter().any(|(key, _)| {
         key.expires_ms().is_some_and(|expires_ms| {
             let notice_ms = KEY_NOTICE_MS.min(expires_ms.saturating_sub(key.created_ms()) / 4);
             (now_ms..now_ms + notice_ms).contains(&expires_ms)

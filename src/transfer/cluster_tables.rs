@@ -3,6 +3,7 @@
 use sluice_cluster_queues::ExportedSessions;
 use sluice_mqtt::ClientId;
 use sluice_routing::SubscriptionRow;
+use sluice_security::InstallationKey;
 use sluice_session::{OfflineSession, without_wills};
 use sluice_storage::{QueueKey, StorageError, Table, TableStore};
 use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
@@ -44,7 +45,10 @@ fn write_table(
 ) -> Result<(), BackupError> {
     out.table(table)?;
     let mut write = |key: &[u8], value: &[u8]| match include(key, value)? {
-        true => out.row(key, value),
+        true => {
+            let replacement = InstallationKey::for_backup(table, key, value)?;
+            out.row(key, replacement.as_deref().unwrap_or(value))
+        }
         false => Ok(()),
     };
     let mut written = Ok(());

@@ -4,7 +4,7 @@ use serde_json::json;
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::programs::Console;
-use sluice_harness::support::{Client, Connect, Will, free_port, prop};
+use sluice_harness::support::{Broker, Client, Connect, Will, free_port, prop};
 use sluice_harness::tokens::answer;
 
 use crate::authentication::refused;
@@ -113,4 +113,18 @@ fn a_new_device_gets_the_tls_listener_and_repeated_refusals_get_one_row() {
         assert_eq!(answer(&broker, &Connect::v5("retrying")), 0x87);
     }
     console.run(&broker, "tls", "");
+}
+
+#[test]
+#[ignore = "needs Chromium: use `tests/run`"]
+fn the_first_login_replaces_the_generated_password() {
+    let (console, mut broker) = (Console::find(), Broker::start());
+    let generated = broker.admin_password();
+    let earlier = Operator::login_as(&broker, "admin", &generated);
+    console.run(&broker, "first-login", &generated);
+    earlier.get("/api/auth/user").refused(401);
+    broker.restart();
+    let login = json!({ "username": "admin", "password": generated });
+    Operator::anonymous(&broker).post("/api/auth/login", &login).refused(401);
+    Operator::login(&broker);
 }

@@ -174,7 +174,11 @@ fn check_release(broker: &Broker, archive: &Path) {
     check(broker);
     stored_backlogs::check(broker);
     if !is_preview(archive) {
-        stored_features::check_recent(broker);
+        let names = Command::new("tar").arg("-tf").arg(archive).output().unwrap().stdout;
+        stored_features::check_recent(
+            broker,
+            String::from_utf8_lossy(&names).contains("token.key"),
+        );
         stored_features::check(slice::from_ref(broker));
     }
     if has_groups(archive) {

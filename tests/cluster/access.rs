@@ -22,6 +22,7 @@ fn access_ends_on_all_nodes() {
     cases::a_copied_refresh_token_ends_its_login(a, b);
     cases::a_key_ends_with_the_key_that_made_it(a, b);
     cases::stored_payloads_need_the_grant_and_are_audited(a, b);
+    cases::a_key_has_no_more_access_than_its_account(a, b);
 }
 
 #[test]

@@ -3,9 +3,11 @@
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::programs::text;
+use sluice_harness::support::Broker;
 
 use super::{await_problem, failure, logged_in_ctl, with_token};
 use crate::authentication::now_ms;
+use crate::ctl_command::Ctl;
 
 #[test]
 fn a_logout_revokes_all_tokens_of_one_login_even_after_a_crash() {
@@ -111,4 +113,29 @@ fn a_weak_password_of_an_administrator_is_a_problem_until_it_changes() {
     let change = json!({ "currentPassword": "a", "newPassword": PASSWORD });
     maria.post("/api/auth/changePassword", &change).ok();
     await_problem(&broker, "weak-password", false);
+}
+
+#[test]
+fn the_generated_password_is_reported_and_works_for_scripts_until_it_is_replaced() {
+    let mut broker = Broker::start();
+    let generated = broker.admin_password();
+    broker.restart();
+    let log_in = |broker: &Broker, password: &str| {
+        let body = json!({ "username": "admin", "password": password });
+        Operator::anonymous(broker).post("/api/auth/login", &body)
+    };
+    let (ctl, url) = (Ctl::new(&broker), format!("http://{}", broker.http_address()));
+    assert!(ctl.run_with(&["login", "--url", &url], &generated).status.success());
+    ctl.run(&["accounts", "set-role", "admin", "--role", "administrator"]);
+    let login = log_in(&broker, &generated).ok();
+    assert_eq!(login["hasGeneratedPassword"], true);
+    let change = |new: &str| {
+        let body = json!({ "currentPassword": generated, "newPassword": new });
+        with_token(&broker, login["token"].as_str()).post("/api/auth/changePassword", &body)
+    };
+    change(&generated).refused(400);
+    let chosen = String::from_iter(generated.chars().rev());
+    change(&chosen).ok();
+    log_in(&broker, &generated).refused(401);
+    assert_eq!(log_in(&broker, &chosen).ok().get("hasGeneratedPassword"), None);
 }

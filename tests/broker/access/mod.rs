@@ -8,6 +8,7 @@ mod login_database;
 mod openapi_replies;
 mod reload;
 mod revocation;
+mod signing_key;
 mod single_sign_on;
 mod stock_providers;
 

@@ -1,9 +1,9 @@
 //! Access ends where it should.
 
 use serde_json::{Value, json};
-use sluice_harness::operator::{self, PASSWORD};
+use sluice_harness::operator::{self, Operator, PASSWORD};
 use sluice_harness::scenarios::revocation::{self as cases, log_in, refresh};
-use sluice_harness::support::Start;
+use sluice_harness::support::{Broker, Start};
 
 use super::{failure, logged_in_ctl, with_token};
 
@@ -24,6 +24,37 @@ fn delayed_messages_are_listed_and_cancelled_by_publisher() {
 fn a_key_ends_with_the_key_that_made_it() {
     let broker = operator::setup().start();
     cases::a_key_ends_with_the_key_that_made_it(&broker, &broker);
+}
+
+#[test]
+fn a_key_has_no_more_access_than_its_account_even_after_a_crash() {
+    let mut broker = operator::setup().start();
+    cases::a_key_has_no_more_access_than_its_account(&broker, &broker);
+    let keys = |broker: &Broker| Operator::login(broker).get("/api/api-keys").ok();
+    let before = keys(&broker);
+    broker.kill_and_restart();
+    assert_eq!(keys(&broker), before);
+}
+
+#[test]
+fn the_account_of_a_tenant_has_only_keys_of_that_tenant() {
+    let broker = operator::setup().start();
+    let admin = Operator::login(&broker);
+    admin.tenant("acme");
+    let alice = json!({ "username": "alice", "password": PASSWORD, "role": "ADMINISTRATOR", "tenant": "acme" });
+    admin.post("/api/admin", &alice).ok();
+    let mut body = json!({ "name": "k", "role": "VIEWER", "expirationTime": null });
+    let of_alice = Operator::login_as(&broker, "alice", PASSWORD).post("/api/api-keys", &body).ok();
+    admin.delete("/api/admin/alice").ok();
+    with_token(&broker, of_alice["key"].as_str()).get("/api/auth/user").refused(401);
+
+    admin.post("/api/admin", &alice).ok();
+    admin.post("/api/api-keys", &body).ok();
+    admin
+        .request("PUT", "/api/api-keys/account?name=k", Some(r#"{"account":"alice"}"#))
+        .refused(400);
+    (body["name"], body["account"]) = ("other".into(), "alice".into());
+    admin.post("/api/api-keys", &body).refused(400);
 }
 
 #[test]

@@ -104,6 +104,19 @@ fn a_login_survives_a_restart_but_not_a_change_of_the_roles() {
     log_in(&broker, json!({ "email": "maria@example.com", "email_verified": true })).ok();
 }
 
+/// The broker cannot know what the provider thinks of a user after the login.
+#[test]
+fn a_key_needs_an_account() {
+    let provider = identity_provider::start(0);
+    let broker = setup(provider.port()).start();
+    let user = with_token(&broker, log_in(&broker, json!({})).ok()["token"].as_str());
+    let mut body = json!({ "name": "ci", "role": "VIEWER", "expirationTime": null });
+    user.post("/api/api-keys", &body).refused(400);
+    body["account"] = "admin".into();
+    let key = user.post("/api/api-keys", &body).ok();
+    assert_eq!([&key["account"], &key["createdBy"]], ["admin", "oidc:admin"]);
+}
+
 #[test]
 fn a_missing_provider_and_wrong_settings_are_explained() {
     let port = free_port();

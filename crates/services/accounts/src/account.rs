@@ -40,6 +40,13 @@ impl Privileges {
         self.read_history || self.role == Role::Administrator
     }
 
+    /// The access that both have.
+    #[must_use]
+    pub fn limited_to(self, other: Self) -> Self {
+        let role = if other.role == Role::Viewer { Role::Viewer } else { self.role };
+        Self::new(role, self.may_read_history() && other.may_read_history())
+    }
+
     pub(super) fn has_history_grant(self) -> bool {
         self.read_history
     }
@@ -63,6 +70,9 @@ pub struct Account {
     pub username: String,
     /// The password hash.
     pub(super) password: String,
+    /// False if Sluice has generated the password, or an earlier release has stored it.
+    #[serde(default)]
+    pub(super) has_chosen_password: bool,
     pub role: Role,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     read_history: bool,
@@ -83,13 +93,23 @@ impl Account {
     pub(super) fn new(
         username: &str,
         hash: String,
+        has_chosen_password: bool,
         privileges: Privileges,
         created_ms: u64,
         owner: Option<Owner>,
     ) -> Self {
         let revision = u64::from_le_bytes(random());
         let (username, Privileges { role, read_history }) = (username.to_owned(), privileges);
-        Self { username, password: hash, role, read_history, created_ms, revision, owner }
+        Self {
+            username,
+            password: hash,
+            has_chosen_password,
+            role,
+            read_history,
+            created_ms,
+            revision,
+            owner,
+        }
     }
 
     /// `None` for an account of the operator.

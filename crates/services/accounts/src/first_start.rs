@@ -1,15 +1,13 @@
 //! Creates the signing key and the first administrator.
 
-use sluice_security::{Lane, ManageError, SecurityError, random};
+use std::sync::Arc;
 
-use super::account::Role;
+use sluice_security::{Lane, ManageError, SecurityError};
+
+use super::account::{Account, Role};
+use super::generated_password::{generate, has_generated_form};
 use super::management::AccountChange;
 use crate::Accounts;
-
-/// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
-/// alphabet to 32 characters.
-const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz234567893";
-const GENERATED_PASSWORD_LENGTH: usize = 20;
 
 /// The account that Sluice creates at the first start. Its generated password is shown only once.
 #[derive(Clone, PartialEq, Eq)]
@@ -20,10 +18,15 @@ pub struct FirstAdministrator {
 
 impl Accounts {
     /// Creates the signing key and the initial administrator, if they are missing. If the password
-    /// is generated rather than configured, passes it to `show`.
-    pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), SecurityError> {
+    /// is generated rather than configured, passes it to `show`. Without a `signing_key`, all nodes
+    /// sign with the installation key.
+    pub async fn prepare(
+        &self,
+        signing_key: Option<Arc<[u8]>>,
+        show: fn(&FirstAdministrator),
+    ) -> Result<(), SecurityError> {
         // The key comes first, because the other nodes wait only for the administrator.
-        self.security.prepare_installation_key().await?;
+        self.signing_key.prepare(signing_key).await?;
         let config = &self.config;
         if let Some(password) = &config.password {
             return Ok(self.apply_configured_password(&config.username, password).await?);
@@ -32,15 +35,29 @@ impl Accounts {
             return Ok(());
         }
         let username = config.username.to_string();
-        let administrator = FirstAdministrator { username, password: generate_password() };
+        let administrator = FirstAdministrator { username, password: generate() };
         // Show the password before storing the account, because a write that times out can still
         // create the account.
         show(&administrator);
-        Ok(self.put_administrator(&administrator.username, &administrator.password).await?)
+        let change = AccountChange::Generated(&administrator.password);
+        Ok(self.put_administrator(&administrator.username, change).await?)
+    }
+
+    /// Whether the verified `password` is the one that the first start has printed. An account from
+    /// an earlier release does not record who chose its password, so the form has to tell.
+    pub(super) fn is_generated(&self, account: &Account, password: &str) -> bool {
+        !account.has_chosen_password
+            && account.username == *self.config.username
+            && self.config.password.as_deref() != Some(password)
+            && has_generated_form(password)
     }
 
     /// Replaces any account of this name, even a tenant's.
-    async fn put_administrator(&self, username: &str, password: &str) -> Result<(), ManageError> {
+    async fn put_administrator(
+        &self,
+        username: &str,
+        change: AccountChange<'_>,
+    ) -> Result<(), ManageError> {
         if let Some(tenant) = self.account(username).as_ref().and_then(|it| it.tenant()) {
             tracing::warn!(
                 account = username,
@@ -49,7 +66,6 @@ impl Accounts {
             );
             self.delete_account(username).await?;
         }
-        let change = AccountChange::CreateOrReplace(password);
         self.put_account(None, username, change, Role::Administrator, None).await.map(drop)
     }
 
@@ -71,14 +87,8 @@ impl Accounts {
             self.note_password_strength(&known, password);
             return Ok(());
         }
-        self.put_administrator(username, password).await?;
+        self.put_administrator(username, AccountChange::CreateOrReplace(password)).await?;
         tracing::info!(account = username, "applied the configured administrator password");
         Ok(())
     }
-}
-
-/// Returns a password with about 99 bits of entropy: almost five bits per character.
-fn generate_password() -> String {
-    let letter = |byte: u8| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()]);
-    random::<GENERATED_PASSWORD_LENGTH>().into_iter().map(letter).collect()
 }

@@ -4,6 +4,7 @@
 //! administrators can log in while storage is unavailable. A logout, and the last use of a rotating
 //! refresh token, are stored until the login's tokens have expired. Scripts use API keys instead.
 //! All stored state is in the settings table, so it applies to all nodes and is part of backups.
+//! The key that signs tokens is in no backup.
 //!
 //! An account or a key can belong to a tenant, and then works only while that is active. Its row
 //! has a key that releases without tenants ignore, because they would give it access to everything.
@@ -21,6 +22,7 @@ mod account;
 mod api_keys;
 mod config;
 mod first_start;
+mod generated_password;
 mod login_error;
 mod login_limit;
 mod logins;
@@ -52,11 +54,11 @@ use self::stored_map::StoredMap;
 use self::tokens::SigningKey;
 
 pub use self::account::{Account, Privileges, Role, check_account_name};
-pub use self::api_keys::{ApiKey, KeyHash};
+pub use self::api_keys::{ApiKey, KeyAccess, KeyHash, KeySource};
 pub use self::config::AccountsConfig;
 pub use self::first_start::FirstAdministrator;
 pub use self::login_error::LoginError;
-pub use self::logins::{Caller, RefreshError};
+pub use self::logins::{Caller, PasswordLogin, RefreshError};
 pub use self::management::AccountChange;
 pub use self::oidc::{OidcConfig, OidcError, OidcLogin, OidcRedirect};
 pub use self::owner::full_name;
@@ -102,7 +104,7 @@ impl Accounts {
             api_keys: StoredMap::new("api-key"),
             logouts: Logouts::new(),
             renewals: Renewals::new(),
-            signing_key: SigningKey::new(config.signing_key.clone(), Arc::clone(security)),
+            signing_key: SigningKey::new(Arc::clone(security)),
             login_limit: LoginLimit::default(),
             oidc: config.oidc.clone().map(Oidc::new).map(Arc::new),
             writes: Mutex::default(),

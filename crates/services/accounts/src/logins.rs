@@ -9,7 +9,7 @@ use sluice_telemetry::clock;
 use sluice_tenants::Tenant;
 
 use super::account::{Account, Privileges, Role};
-use super::api_keys::KeyHash;
+use super::api_keys::{KeyAccess, KeyHash};
 use super::login_error::LoginError;
 use super::logouts::LoginId;
 use super::owner::{Owner, full_name};
@@ -55,6 +55,13 @@ pub enum RefreshError {
     Reused {
         username: String,
     },
+}
+
+/// A successful login with a password.
+pub struct PasswordLogin {
+    pub tokens: Tokens,
+    /// The password is the one that the first start has printed, so logs can contain it.
+    pub has_generated_password: bool,
 }
 
 /// The authenticated sender of a request.
@@ -114,10 +121,11 @@ impl Accounts {
         username: &str,
         password: &str,
         tokens: RefreshTokens,
-    ) -> Result<Tokens, LoginError> {
+    ) -> Result<PasswordLogin, LoginError> {
         let account = self.check_login(address, username, password).await?;
         self.note_password_strength(&account, password);
-        Ok(self.account_tokens(&account, LoginId::generate(), Link::first(tokens))?)
+        let tokens = self.account_tokens(&account, LoginId::generate(), Link::first(tokens))?;
+        Ok(PasswordLogin { tokens, has_generated_password: self.is_generated(&account, password) })
     }
 
     pub(super) async fn check_login(
@@ -239,11 +247,11 @@ impl Accounts {
         Ok(())
     }
 
-    /// Returns the owner of a valid access token or API key.
+    /// Returns the owner of a valid access token or API key, with the access that it has now.
     pub fn caller(&self, token: &str) -> Option<Caller> {
         let hash = KeyHash::of(token);
-        if let Some(key) = self.valid_api_key(&hash) {
-            let (name, privileges) = (format!("api-key:{}", key.name()), key.privileges());
+        if let Some((key, KeyAccess { privileges, .. })) = self.valid_api_key(&hash) {
+            let name = format!("api-key:{}", key.name());
             let (api_key, tenant) = (Some(hash), self.tenant_of(key.owner.as_ref()).ok()?);
             return Some(Caller { name, privileges, account: None, login: None, api_key, tenant });
         }

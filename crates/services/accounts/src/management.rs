@@ -26,6 +26,8 @@ pub enum AccountChange<'a> {
     /// Fails if the account exists.
     Create(&'a str),
     CreateOrReplace(&'a str),
+    /// Like `CreateOrReplace`, with a password that Sluice has generated.
+    Generated(&'a str),
     /// Keeps the password. Fails if the account does not exist.
     RoleOnly,
 }
@@ -79,6 +81,10 @@ impl Accounts {
         tokens: RefreshTokens,
     ) -> Result<Tokens, LoginError> {
         let account = self.check_login(address, username, current).await?;
+        if new == current && self.is_generated(&account, current) {
+            let reason = "the new password must differ from the generated one";
+            return Err(ManageError::Invalid(reason.into()).into());
+        }
         let _guard = self.writes.lock().await;
         // An administrator may have deleted or changed the account during the slow password check.
         if self.account(username).is_none_or(|latest| latest.revision != account.revision) {
@@ -122,7 +128,12 @@ impl Accounts {
             (AccountChange::RoleOnly, Some(old)) => {
                 (old.password.clone(), self.has_weak_password(old))
             }
-            (AccountChange::Create(password) | AccountChange::CreateOrReplace(password), _) => {
+            (
+                AccountChange::Create(password)
+                | AccountChange::CreateOrReplace(password)
+                | AccountChange::Generated(password),
+                _,
+            ) => {
                 check_new_password(password)?;
                 (
                     self.security.passwords.pool().hash(address, password.as_bytes()).await?,
@@ -145,8 +156,13 @@ impl Accounts {
         if privileges.role() != Role::Administrator {
             self.check_not_last_administrator(username)?;
         }
+        let is_chosen = match change {
+            AccountChange::Create(_) | AccountChange::CreateOrReplace(_) => true,
+            AccountChange::Generated(_) => false,
+            AccountChange::RoleOnly => old.as_ref().is_some_and(|old| old.has_chosen_password),
+        };
         let created_ms = old.map_or_else(clock::wall_ms, |old| old.created_ms);
-        let account = Account::new(username, hash, privileges, created_ms, owner);
+        let account = Account::new(username, hash, is_chosen, privileges, created_ms, owner);
         let weak_revision = has_weak_password.then_some(&account.revision);
         let rows = vec![
             map.row(username, Some(&account)),
@@ -156,11 +172,15 @@ impl Accounts {
         Ok(account)
     }
 
-    pub async fn delete_account(&self, username: &str) -> Result<(), ManageError> {
+    /// Returns the names of the API keys that are deleted with the account.
+    pub async fn delete_account(&self, username: &str) -> Result<Vec<String>, ManageError> {
         let _guard = self.writes.lock().await;
         let account = self.account(username).ok_or(ManageError::NotFound)?;
         self.check_not_last_administrator(username)?;
-        self.security.writes.store(self.account_deletion(&account).into()).await
+        let (keys, mut rows) = self.key_deletions_of_account(&account);
+        rows.extend(self.account_deletion(&account));
+        self.security.writes.store(rows).await?;
+        Ok(keys)
     }
 
     fn account_deletion(&self, account: &Account) -> [Row; 2] {

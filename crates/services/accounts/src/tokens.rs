@@ -1,6 +1,6 @@
 //! Signs and verifies the tokens that Sluice issues.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
@@ -31,19 +31,31 @@ struct Claims<T> {
     content: T,
 }
 
+/// No backup contains this key, so a backup cannot be used to sign tokens.
 pub(super) struct SigningKey {
     /// Takes precedence over the installation key.
-    configured: Option<Arc<[u8]>>,
+    own: OnceLock<Arc<[u8]>>,
     security: Arc<Security>,
 }
 
 impl SigningKey {
-    pub(super) fn new(configured: Option<Arc<[u8]>>, security: Arc<Security>) -> Self {
-        Self { configured, security }
+    pub(super) fn new(security: Arc<Security>) -> Self {
+        Self { own: OnceLock::new(), security }
+    }
+
+    /// Uses `own` from now on, or else the installation key.
+    pub(super) async fn prepare(&self, own: Option<Arc<[u8]>>) -> Result<(), ManageError> {
+        self.security.prepare_installation_key().await?;
+        if let Some(own) = own {
+            self.own.get_or_init(|| own);
+        } else if let Some(row) = self.security.installation_key.completion() {
+            self.security.writes.store(vec![row]).await?;
+        }
+        Ok(())
     }
 
     fn secret(&self) -> Option<Arc<[u8]>> {
-        self.configured.clone().or_else(|| self.security.installation_key.get())
+        self.own.get().cloned().or_else(|| self.security.installation_key.for_signing())
     }
 
     /// Fails if the key has not been stored yet.

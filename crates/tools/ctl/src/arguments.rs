@@ -302,7 +302,7 @@ pub(crate) enum AccountsCommand {
     Save(NewAccountArgs),
     /// Change the role of an account, and keep its password.
     SetRole(AccountArgs),
-    /// Delete an account.
+    /// Delete an account and its API keys.
     Delete { username: String },
 }
 
@@ -347,6 +347,19 @@ pub(crate) enum ApiKeysCommand {
         #[arg(long, conflicts_with = "expires_in")]
         no_expiry: bool,
         /// Confine the key to this tenant.
+        #[arg(long)]
+        tenant: Option<String>,
+        /// The account that the key belongs to, instead of yours. Required with single sign-on.
+        #[arg(long)]
+        account: Option<String>,
+    },
+    /// Give a key to another account, so that it outlives its present one.
+    Transfer {
+        name: String,
+        /// The account that gets the key.
+        #[arg(long)]
+        account: String,
+        /// The tenant of the key.
         #[arg(long)]
         tenant: Option<String>,
     },

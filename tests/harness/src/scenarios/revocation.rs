@@ -10,6 +10,7 @@ use super::delayed::waiting;
 use super::message_rules;
 use crate::http_service::HttpService;
 use crate::operator::{Operator, PASSWORD, Response};
+use crate::packet_trace::Trace;
 use crate::support::{Broker, Client, Connect};
 
 const REVOKED: [&str; 6] = ["deleted", "replaced", "denied", "rewritten", "by-id", "by-name"];
@@ -201,6 +202,52 @@ pub fn a_key_ends_with_the_key_that_made_it(a: &Broker, b: &Broker) {
         }
         assert_eq!(with_token(node, &root["key"]).get("/api/api-keys").ok()["totalElements"], 3);
     }
+}
+
+pub fn a_key_has_no_more_access_than_its_account(a: &Broker, b: &Broker) {
+    let admin = Operator::login(a);
+    let add_account = |name: &str| {
+        let body = json!({ "username": name, "password": PASSWORD, "role": "ADMINISTRATOR" });
+        admin.post("/api/admin", &body).ok();
+        Operator::login_as(a, name, PASSWORD)
+    };
+    let create = |creator: &Operator, name: &str| {
+        let body = json!({ "name": name, "role": "ADMINISTRATOR", "expirationTime": null });
+        creator.post("/api/api-keys", &body).ok()["key"].take()
+    };
+    let maria = add_account("maria");
+    let [own, kept] = ["maria's", "kept"].map(|name| create(&maria, name));
+    let [of_own, of_kept] = [(&own, "of maria's"), (&kept, "of kept")]
+        .map(|(parent, name)| create(&with_token(a, parent), name));
+    let expect = |keys: [&Value; 2], role: &str, read_history: bool| {
+        for (node, key) in [a, b].into_iter().flat_map(|node| keys.map(|key| (node, key))) {
+            node.eventually(&format!("the key is {role}, with payloads: {read_history}"), |_| {
+                let user = with_token(node, key).get("/api/auth/user").body;
+                user["role"] == role && user["readHistory"] == read_history
+            });
+        }
+    };
+    expect([&own, &of_own], "ADMINISTRATOR", true);
+    let mut trace = Trace::start(&with_token(b, &of_own), "pump");
+    ctl(&admin, "accounts set-role maria --role viewer --read-history");
+    expect([&own, &of_own], "VIEWER", true);
+    with_token(b, &of_own).post("/api/mqtt/publish", &json!({ "topic": "door" })).refused(403);
+    assert_eq!(trace.entry(), None, "the stream began with more access");
+    ctl(&admin, "accounts set-role maria --role viewer");
+    expect([&own, &of_own], "VIEWER", false);
+
+    add_account("robot");
+    ctl(&admin, "api-keys transfer kept --account robot");
+    admin.delete("/api/admin/maria").ok();
+    add_account("maria");
+    for key in [&own, &of_own] {
+        [a, b].into_iter().for_each(|node| await_status(node, key, 401));
+    }
+    expect([&kept, &of_kept], "ADMINISTRATOR", true);
+    assert_eq!(admin.get("/api/api-keys?textSearch=maria's").ok()["totalElements"], 0);
+    assert_eq!(admin.get("/api/api-keys?textSearch=robot").ok()["totalElements"], 2);
+    let (path, body) = ("/api/api-keys/account?name=kept", r#"{"account":"admin"}"#);
+    with_token(a, &kept).request("PUT", path, Some(body)).refused(403);
 }
 
 /// Needs password logins for clients.

@@ -132,10 +132,12 @@ fn stored_tokens(node: &Broker) -> Value {
 
 /// Checks the data that expires, so the node's clock must be less than a week ahead of the
 /// recording. Call this before [`check`].
-pub fn check_recent(node: &Broker) {
+pub fn check_recent(node: &Broker, has_token_key: bool) {
     let (admin, tokens) = (Operator::login(node), stored_tokens(node));
     assert_eq!(admin.get("/api/tenants/acme/usage").ok()["days"][0]["messagesIn"], 10);
-    admin.post("/api/auth/token", &tokens["valid"]).ok();
+    // Releases up to 0.3.0 signed with a key that is in their backups, and a backup has no other.
+    let status = admin.post("/api/auth/token", &tokens["valid"]).status;
+    assert_eq!(status, if has_token_key { 200 } else { 401 });
     admin.post("/api/auth/token", &tokens["replaced"]).refused(401);
 }
 

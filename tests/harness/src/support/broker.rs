@@ -299,7 +299,7 @@ impl Broker {
 
     /// The configured password, or the one that the first start of this node has generated.
     #[track_caller]
-    pub(super) fn admin_password(&self) -> String {
+    pub fn admin_password(&self) -> String {
         let find = || match self.start.setting("SECURITY_ADMIN_PASSWORD") {
             Some(password) => Some(password.to_owned()),
             None => {

@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
-use sluice_accounts::{Caller, KeyHash, Privileges, Role};
+use sluice_accounts::{Caller, Privileges, Role};
 use sluice_events::history::{AuditEntry, AuditKind, History};
 use sluice_security::raw_value_key;
 
@@ -42,14 +42,22 @@ pub(super) struct Viewer(pub(super) Caller);
 /// A logged-in user of any role who is reading an event stream.
 pub(super) struct StreamViewer {
     token: String,
+    /// The access with which the stream began.
+    privileges: Privileges,
 }
 
 impl StreamViewer {
-    pub(super) fn may_continue(&self, api: &Api) -> bool {
-        api.accounts.caller(&self.token).is_some() && !api.stop.is_cancelled()
+    fn new(caller: &Caller, parts: &Parts) -> Self {
+        Self { token: token(parts).to_owned(), privileges: caller.privileges() }
     }
 
-    /// Waits until the stream must end: the token has expired or was revoked, or the server stops.
+    pub(super) fn may_continue(&self, api: &Api) -> bool {
+        let keeps_access =
+            |now: Caller| self.privileges.limited_to(now.privileges()) == self.privileges;
+        api.accounts.caller(&self.token).is_some_and(keeps_access) && !api.stop.is_cancelled()
+    }
+
+    /// Waits until the stream must end: the token has lost any of its access, or the server stops.
     pub(super) async fn ended(self, api: Arc<Api>) {
         while self.may_continue(&api) {
             drop(tokio::time::timeout(TOKEN_CHECK_INTERVAL, api.stop.cancelled()).await);
@@ -70,8 +78,8 @@ impl Administrator {
         &self.full_name
     }
 
-    pub(super) fn api_key(&self) -> Option<&KeyHash> {
-        self.caller.api_key()
+    pub(super) fn caller(&self) -> &Caller {
+        &self.caller
     }
 
     /// Adds a read of stored payloads to the audit log.
@@ -141,11 +149,8 @@ impl TraceViewer {
         self.1.may_continue(api)
     }
 
-    /// The caller must have had the grant since the trace began.
-    pub(super) fn may_read_payloads(&self, api: &Api) -> bool {
-        let has_grant = |caller: &Caller| caller.privileges().may_read_history();
-        has_grant(&self.0.caller)
-            && api.accounts.caller(&self.1.token).is_some_and(|it| has_grant(&it))
+    pub(super) fn may_read_payloads(&self) -> bool {
+        self.0.privileges().may_read_history()
     }
 
     /// Adds the trace to the audit log, even if it repeats a recent one.
@@ -216,8 +221,8 @@ trait Access: Sized {
 impl Access for StreamViewer {
     const IS_STREAM: bool = true;
 
-    fn of(_: Caller, parts: &Parts, _: &Api) -> Result<Self, ApiError> {
-        Ok(Self { token: token(parts).to_owned() })
+    fn of(caller: Caller, parts: &Parts, _: &Api) -> Result<Self, ApiError> {
+        Ok(Self::new(&caller, parts))
     }
 }
 
@@ -247,7 +252,7 @@ impl Access for TraceViewer {
     const IS_STREAM: bool = true;
 
     fn of(caller: Caller, parts: &Parts, api: &Api) -> Result<Self, ApiError> {
-        let stream = StreamViewer { token: token(parts).to_owned() };
+        let stream = StreamViewer::new(&caller, parts);
         Ok(Self(HistoryViewer::of(caller, parts, api)?, stream))
     }
 }

@@ -6,12 +6,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use sluice_accounts::{ApiKey, Privileges, Role, full_name};
+use sluice_accounts::{Account, ApiKey, KeyAccess, KeySource, Privileges, Role, full_name};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::access::{Administrator, QueryParams, Scoped};
+use super::access::{Administrator, JsonBody, QueryParams, Scoped};
 use super::grant_body::GrantBody;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
@@ -19,8 +19,11 @@ use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
+/// A tenant does not learn the names of the operator's accounts.
+const OPERATOR: &str = "the operator";
+
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
-    OpenApiRouter::new().routes(routes!(list, create, delete))
+    OpenApiRouter::new().routes(routes!(list, create, delete)).routes(routes!(transfer))
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -40,12 +43,25 @@ struct ApiKeyBody {
     /// Confines the key to this tenant. Default: the caller's tenant.
     #[schema(min_length = 1)]
     tenant: Option<String>,
+    /// The account that the key belongs to. Default: the caller's. Users of single sign-on have
+    /// none, so they must name one.
+    account: Option<String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TransferBody {
+    account: String,
 }
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct ApiKeyView {
     name: String,
+    /// The key has no more access than this account, and is deleted with it. Null: the key is from
+    /// a release up to 0.3.0, and its creator has no account.
+    account: Option<String>,
+    /// The role that the key has now.
     #[schema(value_type = RoleName)]
     role: Role,
     /// Whether the payloads of past messages may be read.
@@ -62,18 +78,37 @@ struct ApiKeyView {
     key: Option<String>,
 }
 
-/// A tenant does not learn the names of the operator's accounts.
 fn creator<'a>(key: &'a ApiKey, scope: &Scope) -> &'a str {
     let prefix = full_name(scope.mount().tenant_name(), "");
-    key.created_by().strip_prefix(&prefix).unwrap_or("the operator")
+    key.created_by().strip_prefix(&prefix).unwrap_or(OPERATOR)
+}
+
+fn account_name<'a>(account: &'a Account, scope: &Scope) -> &'a str {
+    if scope.includes(account.tenant()) { &account.username } else { OPERATOR }
+}
+
+/// An API key cannot choose an account, because its keys would then outlive it.
+fn chosen_account(
+    api: &Api,
+    administrator: &Administrator,
+    scope: &Scope,
+    username: &str,
+) -> Result<Arc<Account>, ApiError> {
+    if administrator.caller().api_key().is_some() {
+        let reason = "choosing the account of a key requires a login, not an API key";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+    let account = api.accounts.account(username).filter(|it| scope.includes(it.tenant()));
+    account.ok_or_else(|| ApiError::invalid("there is no account with this name"))
 }
 
 impl ApiKeyView {
-    fn new(key: &ApiKey, scope: &Scope) -> Self {
+    fn new(key: &ApiKey, access: &KeyAccess, scope: &Scope) -> Self {
         Self {
             name: key.name().to_owned(),
-            role: key.privileges().role(),
-            read_history: key.privileges().may_read_history(),
+            account: access.account.as_ref().map(|it| account_name(it, scope).to_owned()),
+            role: access.privileges.role(),
+            read_history: access.privileges.may_read_history(),
             created_by: creator(key, scope).to_owned(),
             tenant: key.tenant().map(str::to_owned),
             created_time: key.created_ms(),
@@ -100,26 +135,27 @@ async fn list(
     Scoped(_, scope): Scoped<Administrator>,
     QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<ApiKeyView>>, ApiError> {
-    let mut pager = Pager::<Arc<ApiKey>>::new(
+    let mut pager = Pager::<(Arc<ApiKey>, KeyAccess)>::new(
         &paging,
         &[
-            ("name", |key| SortKey::Text(key.name().to_owned())),
-            ("createdTime", |key| SortKey::Number(key.created_ms())),
-            ("expirationTime", |key| SortKey::Number(key.expires_ms().unwrap_or(u64::MAX))),
+            ("name", |(key, _)| SortKey::Text(key.name().to_owned())),
+            ("createdTime", |(key, _)| SortKey::Number(key.created_ms())),
+            ("expirationTime", |(key, _)| SortKey::Number(key.expires_ms().unwrap_or(u64::MAX))),
         ],
     )?;
-    for key in api.accounts.api_keys() {
+    for (key, access) in api.accounts.api_keys() {
         let name = full_name(key.tenant(), key.name());
+        let account = access.account.as_ref().map_or("", |it| account_name(it, &scope));
         if scope.tenant().is_none_or(|tenant| key.belongs_to(tenant))
-            && pager.matches_search(&[&name, creator(&key, &scope)])
+            && pager.matches_search(&[&name, creator(&key, &scope), account])
         {
-            pager.push(name, key);
+            pager.push(name, (key, access));
         }
     }
-    Ok(Json(pager.finish().map(|key| ApiKeyView::new(&key, &scope))))
+    Ok(Json(pager.finish().map(|(key, access)| ApiKeyView::new(&key, &access, &scope))))
 }
 
-/// Creates an API key. It stays valid if the account of its creator is changed or deleted. If
+/// Creates an API key. It never has more access than its account, and is deleted with it. If
 /// the caller is an API key, the new key expires no later than that one, and is deleted with it.
 #[utoipa::path(post, path = "/api/api-keys", tag = "api keys", request_body = ApiKeyBody,
     responses((status = 200, body = ApiKeyView), (status = 409, body = ErrorBody)))]
@@ -128,7 +164,7 @@ async fn create(
     Scoped(administrator, scope): Scoped<Administrator>,
     GrantBody(body, _): GrantBody<ApiKeyBody>,
 ) -> Result<Json<ApiKeyView>, ApiError> {
-    let ApiKeyBody { name, role, read_history, expiration_time, tenant } = body;
+    let ApiKeyBody { name, role, read_history, expiration_time, tenant, account } = body;
     // An unset variable in a script must not yield a key for the whole broker.
     if tenant.as_deref() == Some("") {
         return Err(ApiError::invalid("tenant must not be empty"));
@@ -136,13 +172,38 @@ async fn create(
     let tenant = scope.select(&api, tenant.as_deref())?;
     let tenant = tenant.as_deref();
     let privileges = Privileges::new(role, read_history);
-    let (by, parent) = (administrator.username(), administrator.api_key());
+    let chosen = account.map(|name| chosen_account(&api, &administrator, &scope, &name));
+    let (chosen, caller) = (chosen.transpose()?, administrator.caller());
+    let source = chosen.as_deref().or(caller.account()).map(KeySource::Account);
+    let source = source.or(caller.api_key().map(KeySource::Parent)).ok_or_else(|| {
+        ApiError::invalid("with single sign-on, name the account that the key belongs to")
+    })?;
+    let by = administrator.username();
     let created =
-        api.accounts.create_api_key(&name, privileges, expiration_time, by, parent, tenant);
-    let (key, secret) = created.await?;
+        api.accounts.create_api_key(&name, privileges, expiration_time, by, source, tenant);
+    let (key, access, secret) = created.await?;
     let name = full_name(key.tenant(), key.name());
-    administrator.log_change("API key created", &format!("{name} ({privileges})"));
-    Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::new(&key, &scope) }))
+    let of_account = chosen.map(|it| format!(" for {}", it.username)).unwrap_or_default();
+    administrator.log_change("API key created", &format!("{name} ({privileges}){of_account}"));
+    Ok(Json(ApiKeyView { key: Some(secret), ..ApiKeyView::new(&key, &access, &scope) }))
+}
+
+/// Gives an API key, and the keys that were created with it, to another account. The keys stay the
+/// same. The caller must be logged in: an API key cannot do this.
+#[utoipa::path(put, path = "/api/api-keys/account", tag = "api keys", params(NameQuery),
+    request_body = TransferBody, responses((status = 200), (status = 404, body = ErrorBody)))]
+async fn transfer(
+    State(api): State<Arc<Api>>,
+    Scoped(administrator, scope): Scoped<Administrator>,
+    QueryParams(NameQuery { name, tenant }): QueryParams<NameQuery>,
+    JsonBody(TransferBody { account }): JsonBody<TransferBody>,
+) -> Result<StatusCode, ApiError> {
+    let tenant = scope.select_name(tenant.as_deref())?;
+    let account = chosen_account(&api, &administrator, &scope, &account)?;
+    api.accounts.transfer_api_key(&name, tenant, &account).await?;
+    let target = format!("{} to {}", full_name(tenant, &name), account.username);
+    administrator.log_change("API key transferred", &target);
+    Ok(StatusCode::OK)
 }
 
 /// Deletes an API key, and the keys that were created with it. They stop working on all nodes.

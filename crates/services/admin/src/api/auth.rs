@@ -56,6 +56,10 @@ struct TokenBody {
     token: String,
     /// Send it to `/api/auth/token` to get new tokens.
     refresh_token: String,
+    /// True after a login with the password that the first start has printed. Logs can contain
+    /// that password, so the console has the user replace it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    has_generated_password: Option<bool>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -126,7 +130,11 @@ pub(super) struct AccountView {
 
 impl From<Tokens> for TokenBody {
     fn from(tokens: Tokens) -> Self {
-        Self { token: tokens.token, refresh_token: tokens.refresh_token }
+        Self {
+            token: tokens.token,
+            refresh_token: tokens.refresh_token,
+            has_generated_password: None,
+        }
     }
 }
 
@@ -170,7 +178,9 @@ async fn login(
     } else if matches!(result, Err(LoginError::WrongPassword | LoginError::InactiveTenant)) {
         log_login(&api, name, address, "login failed", "");
     }
-    Ok(Json(result?.into()))
+    let login = result?;
+    let has_generated_password = login.has_generated_password.then_some(true);
+    Ok(Json(TokenBody { has_generated_password, ..login.tokens.into() }))
 }
 
 /// Revokes all access and refresh tokens of this login, on all nodes. The user's other logins
@@ -311,7 +321,8 @@ fn audit_target(account: &Account) -> String {
     format!("{} ({})", full_name(account.tenant(), &account.username), account.privileges())
 }
 
-/// Changes the role of an account, and keeps its password. This ends the account's logins.
+/// Changes the role of an account, and keeps its password. This ends the account's logins, and
+/// limits its API keys to the new role.
 #[utoipa::path(put, path = "/api/admin/{username}/role", tag = "admin", request_body = RoleBody,
     params(("username" = String, Path)),
     responses((status = 200, body = AccountView), (status = 404, body = ErrorBody),
@@ -331,7 +342,7 @@ async fn change_role(
     Ok(Json(AccountView::new(&api, &account)))
 }
 
-/// Deletes an account. The last administrator cannot be deleted.
+/// Deletes an account and its API keys. The last administrator cannot be deleted.
 #[utoipa::path(delete, path = "/api/admin/{username}", tag = "admin",
     params(("username" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
@@ -340,7 +351,10 @@ async fn delete_account(
     administrator: Administrator,
     Path(username): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    api.accounts.delete_account(&username).await?;
+    let keys = api.accounts.delete_account(&username).await?;
     administrator.log_change("account deleted", &username);
+    for key in keys {
+        administrator.log_change("API key deleted", &key);
+    }
     Ok(StatusCode::OK)
 }

@@ -41,7 +41,7 @@ struct TraceParams {
 
 /// Streams the packets of one client, on all nodes, as server-sent events. The client need not be
 /// connected yet. Payloads and the properties of messages need the role ADMINISTRATOR or the grant
-/// readHistory. Passwords and authentication data never appear.
+/// readHistory. The passwords and authentication data of CONNECT and AUTH are hidden.
 ///
 /// Each event is a JSON object with `type` and `time`. The types STARTED, OPENED, CLOSED, SKIPPED
 /// (with `count`), NOTICE and ENDED have a `text`. A PACKET has `node`, `connection`, `from` (CLIENT
@@ -49,7 +49,7 @@ struct TraceParams {
 /// hidden. A PUBLISH has `payloadSize`, and the start of its `payload` in base64. An invalid packet
 /// has `error`, its first `bytes` in hexadecimal, and the number of `omittedBytes`.
 ///
-/// The stream ends without ENDED if the token is no longer valid, or the node stops.
+/// The stream ends without ENDED if the token loses its access, or the node stops.
 #[utoipa::path(get, path = "/api/client-session/trace", tag = "sessions",
     params(ClientParams, TraceParams),
     responses((status = 200, description = "a stream of events", body = String,
@@ -70,7 +70,7 @@ async fn trace(
         return Err(ApiError::invalid("clientId must not be empty"));
     }
     let global_id = scope.client_id(&client_id);
-    let with_payloads = viewer.may_read_payloads(&api);
+    let with_payloads = viewer.may_read_payloads();
     let text = match with_payloads {
         true => format!("tracing {client_id}"),
         false => format!("tracing {client_id} without payloads, which need the grant readHistory"),
@@ -114,7 +114,7 @@ impl Running {
             return None;
         }
         let is_last = Instant::now() >= self.end;
-        let mut entries = self.reader.read(self.viewer.may_read_payloads(&self.api)).await;
+        let mut entries = self.reader.read(self.viewer.may_read_payloads()).await;
         if is_last {
             entries.extend(self.reader.unread());
             entries.push(TraceEntry::new(TraceEntryKind::Ended, "the time of the trace is over"));

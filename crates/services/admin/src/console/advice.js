@@ -1,5 +1,7 @@
 // Explains the reasons that the broker gives, and what to do. Backticks mark settings and code.
 
+export const PASSWORD_ADVICE = 'Use at least 12 characters that are hard to guess.';
+
 /** Why messages are dropped. The names are those of the REST API and the metrics. */
 export const DROP_REASONS = {
   'No subscribers': 'No subscription matched the topic. If somebody should have received the message, compare the topic with the filters of the subscriptions.',

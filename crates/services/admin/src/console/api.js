@@ -87,8 +87,23 @@ async function renewSession() {
   }
 }
 
+/**
+ * Starts a session, and returns null. The generated password starts none: the result is then a function that replaces
+ * the password, and starts the session.
+ * @param {string} username
+ * @param {string} password
+ * @returns {Promise<((newPassword: string) => Promise<void>) | null>}
+ */
 export async function login(username, password) {
-  await startSession(await request('POST', 'auth/login', {}, { username, password, rotateRefreshToken: true }));
+  const tokens = await request('POST', 'auth/login', {}, { username, password, rotateRefreshToken: true });
+  if (!tokens.hasGeneratedPassword) {
+    await startSession(tokens);
+    return null;
+  }
+  return async (newPassword) => {
+    const body = withBody({ currentPassword: password, newPassword });
+    await startSession(await (await exchange(tokens, 'POST', 'auth/changePassword', {}, body)).json());
+  };
 }
 
 export async function startSession(tokens) {

@@ -1,6 +1,6 @@
 // The API keys with which scripts use the REST API.
 
-import { request } from '../api.js';
+import { currentSession, request } from '../api.js';
 import { h } from '../dom.js';
 import { date, quote } from '../format.js';
 import { ask, show } from '../forms.js';
@@ -14,6 +14,7 @@ import { ago, badge, button, command, empty, field, input, notice, select } from
  * @property {'ADMINISTRATOR' | 'VIEWER'} role
  * @property {string | null} tenant
  * @property {boolean} readHistory
+ * @property {string | null} account
  * @property {string} createdBy
  * @property {number} createdTime
  * @property {number | null} expirationTime
@@ -28,9 +29,13 @@ export function apiKeys() {
   const columns = [
     { title: 'Name', cell: ({ name }) => h('span.id', name) },
     { title: 'Role', cell: roleText },
+    { title: 'Account', cell: ({ account }) => (account ? h('bdi', account) : badge('warning', 'None')) },
     { title: 'Expires', cell: expiry },
     { title: 'Created', class: 'wide', cell: (key) => [ago(key.createdTime), ' by ', h('bdi', key.createdBy)] },
-    { title: 'Actions', class: 'buttons', cell: (key) => button('Delete', () => deleteKey(key, list.refresh)) },
+    { title: 'Actions', class: 'buttons', cell: (key) => [
+      button('Transfer', () => transferKey(key, list.refresh)),
+      button('Delete', () => deleteKey(key, list.refresh)),
+    ] },
   ];
   const list = table({
     path: 'api-keys',
@@ -51,6 +56,9 @@ function expiry({ expirationTime, expired }) {
   return [date(expirationTime), ' ', expired && badge('error', 'Expired')];
 }
 
+const accountField = () => field('Account', input('account', { required: true }),
+  'The key has no more access than this account, and is deleted with it.');
+
 /** @param {() => void} onDone */
 const createKey = (onDone) => ask({
   title: 'New API key',
@@ -58,15 +66,16 @@ const createKey = (onDone) => ask({
     field('Name', input('name', { required: true, maxlength: 100 }), 'Identifies the key in the audit log.'),
     roleFields({}),
     tenantField(),
+    currentSession().hasPassword === false && accountField(),
     field('Expires', select('days', LIFETIMES, '90')),
   ],
   submit: 'Create',
   danger: false,
   /** @param {FormData} form */
   async run(form) {
-    const { name, days, tenant } = Object.fromEntries(form);
+    const { name, days, tenant, account } = Object.fromEntries(form);
     const expirationTime = days === 'never' ? null : Date.now() + Number(days) * DAY_MS;
-    const body = { name, ...roleOf(form), expirationTime, tenant: tenant || undefined };
+    const body = { name, ...roleOf(form), expirationTime, tenant: tenant || undefined, account };
     const { key, tenant: owner } = await request('POST', 'api-keys', {}, body);
     const example = owner ? `api/tenants/${owner}/usage` : 'api/overview';
     onDone();
@@ -75,6 +84,22 @@ const createKey = (onDone) => ask({
       command(key),
       h('p', 'Try it:'),
       command(`curl -H 'Authorization: Bearer ${key}' ${quote(new URL(example, location.href).href)}`));
+  },
+});
+
+/**
+ * @param {ApiKey} key
+ * @param {() => void} onDone
+ */
+const transferKey = ({ name, tenant }, onDone) => ask({
+  title: `Transfer the API key ${name}`,
+  content: accountField(),
+  submit: 'Transfer',
+  /** @param {FormData} form */
+  async run(form) {
+    await request('PUT', 'api-keys/account', { name, tenant }, Object.fromEntries(form));
+    onDone();
+    return `${name} is transferred`;
   },
 });
 

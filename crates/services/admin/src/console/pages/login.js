@@ -1,4 +1,5 @@
 import { get, login } from '../api.js';
+import { PASSWORD_ADVICE } from '../advice.js';
 import { h, render } from '../dom.js';
 import { beginSingleSignOn, finishSingleSignOn, isReturning } from '../single-sign-on.js';
 import { button, command, field, input, notice, problem } from '../ui.js';
@@ -15,7 +16,8 @@ export function loginPage(reason) {
       event.preventDefault();
       submit.disabled = true;
       try {
-        await login(username.value, password.value);
+        const replace = await login(username.value, password.value);
+        if (replace) askForPassword(form, username.value, replace);
       } catch (error) {
         showError(error);
         password.select();
@@ -42,6 +44,40 @@ export function loginPage(reason) {
     finishSingleSignOn().then((code) => code && form.replaceChildren(...terminalCode(code)), showError);
   }
   return h('main.login', form);
+}
+
+/**
+ * @param {HTMLElement} loginForm
+ * @param {string} username
+ * @param {(newPassword: string) => Promise<void>} replace
+ */
+function askForPassword(loginForm, username, replace) {
+  const alert = h('div', { role: 'alert' });
+  const submit = h('button.primary', 'Save and log in');
+  const [password, repeated] = ['newPassword', 'repeated']
+    .map((name) => input(name, { type: 'password', autocomplete: 'new-password', required: true }));
+  loginForm.replaceWith(h('form', {
+    async onsubmit(event) {
+      event.preventDefault();
+      submit.disabled = true;
+      try {
+        if (password.value !== repeated.value) throw new Error('The two passwords differ');
+        await replace(password.value);
+      } catch (error) {
+        render(alert, problem(error));
+      }
+      submit.disabled = false;
+    },
+  },
+  h('h1', 'Choose a password'),
+  h('p', 'Logs can contain the generated password. It stops working when you save a new one.'),
+  alert,
+  // Password managers need this to know the account.
+  input('username', { value: username, autocomplete: 'username', hidden: true }),
+  field('New password', password, PASSWORD_ADVICE),
+  field('Repeat the password', repeated),
+  submit));
+  password.focus();
 }
 
 const terminalCode = (code) => [

@@ -1,3 +1,4 @@
+import { PASSWORD_ADVICE } from '../advice.js';
 import { canChange, currentSession, get, ownTenant, request, startSession } from '../api.js';
 import { h, render } from '../dom.js';
 import { ask, panel } from '../forms.js';
@@ -39,7 +40,6 @@ export function settings({ path, query }) {
 
 const SOURCES = { FILE: 'configuration file', ENVIRONMENT: 'environment', ADMINISTRATOR: 'selection of providers' };
 const SHOWN = 50;
-const PASSWORD_ADVICE = 'Use at least 12 characters that are hard to guess.';
 
 /** The whole configuration arrives at once, so the browser searches it. */
 function configuration({ search = '' }) {
@@ -184,7 +184,7 @@ const editAccount = ({ username, role, readHistory }, onDone) => ask({
 
 const deleteAccount = ({ username }, onDone) => ask({
   title: `Delete the account ${username}?`,
-  content: h('p', 'Its sessions end at once.'),
+  content: h('p', 'Its logins and its API keys end at once. To keep a key, first transfer it under API keys.'),
   submit: 'Delete',
   danger: true,
   async run() {
