@@ -109,12 +109,12 @@ fn the_report_begins_with_what_sessions_lose() {
         "as its mount_point: tenant (acme/)",
         ": gone",
         ": unanswered",
-        "client IDs: \"$integration/1\"",
+        r#"client IDs: "behind\u{1b}[2J\n", "$integration/1""#,
         "not imported: a/#/b of odd, $stream/s of odd",
     ] {
         assert!(stops.lines().any(|line| line.ends_with(end)), "{end} is missing in: {report}");
     }
-    assert!(rest.contains("sessions: 5\n  subscriptions: 4\n"), "{report}");
+    assert!(rest.contains("sessions: 4\n  subscriptions: 3\n"), "{report}");
     assert!(rest.contains("expired sessions, not imported: late\n"), "{report}");
 
     let offline = |session| with(session, json!({ "connectionState": "DISCONNECTED" }));

@@ -36,10 +36,10 @@ fn traffic_creates_no_new_metric_series() {
     Client::connect(&broker, &Connect::v5("first")).disconnect();
     let before = series(&broker);
     for number in 0..50 {
-        let id = format!("client\"{number}\n\u{e9}{{}}");
+        let id = format!("client\"{number}\\\u{e9}{{}}");
         let mut client = Client::connect(&broker, &Connect::v311(id));
         client.subscribe(format!("$share/g\"{number}/t{number}/#"), 1);
-        client.publish(format!("t{number}/\"\n"), "m", 1);
+        client.publish(format!("t{number}/\"\\"), "m", 1);
         client.recv_and_ack();
         client.disconnect();
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value;
 use sluice_harness::operator::{self, Operator};
-use sluice_harness::support::{Broker, Client, Connect, Start};
+use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 use socket2::{Domain, Socket, Type};
 
 /// Shells and services usually have a soft limit of 1024 open files, and a much higher hard limit.
@@ -86,15 +86,14 @@ fn an_http_flood_does_not_close_connections_of_other_addresses() {
     Operator::anonymous(&broker).request_on(other.into(), "GET", "/actuator/health", None).ok();
 }
 
+const REFUSED_ID: &str = "the client ID contains a control character";
+
 /// A client ID cannot insert terminal escapes or forge a log line. Without a terminal, the log has
 /// no colours.
 #[test]
 fn the_log_is_plain_text() {
-    let broker = Start::new().env("NO_COLOR", "").start();
-    Client::connect(&broker, &Connect::v5("a\u{1b}[2K\nERROR forged")).disconnect();
-    broker.eventually("the disconnect is logged", |broker| {
-        broker.log().contains("client disconnected")
-    });
+    let broker = Start::new().env("NO_COLOR", "").allow_log(REFUSED_ID).start();
+    log_refusal(&broker, "a\u{1b}[2K\nERROR forged");
     let log = broker.log();
     assert!(!log.contains('\u{1b}') && !log.lines().any(|line| line.starts_with("ERROR")), "{log}");
 }
@@ -103,7 +102,7 @@ fn the_log_is_plain_text() {
 #[test]
 fn the_log_can_be_json() {
     let broker = Start::new().env("LOGGING_FORMAT", "json").start();
-    Client::connect(&broker, &Connect::v5("a\"\n")).disconnect();
+    Client::connect(&broker, &Connect::v5("a\"\u{2028}")).disconnect();
     // A client can connect before the broker logs that it is ready.
     let messages = ["client disconnected", "ready to accept connections"];
     broker.eventually("both messages are logged", |broker| {
@@ -113,31 +112,34 @@ fn the_log_can_be_json() {
     let log = broker.log();
     let events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let event = events.iter().find(|event| event["message"] == "client disconnected").unwrap();
-    assert_eq!((&event["level"], &event["client_id"]), (&"INFO".into(), &"a\"\n".into()));
+    assert_eq!((&event["level"], &event["client_id"]), (&"INFO".into(), &"a\"\u{2028}".into()));
     assert!(event["timestamp"].is_string() && event["target"].is_string(), "{event}");
     assert!(events.iter().any(|event| event["message"] == "ready to accept connections"), "{log}");
 }
 
-/// Connects and disconnects a client, and returns the log line about it.
-fn disconnect_line(format: &str, client_id: &str) -> String {
-    let broker =
-        Start::new().env("LOGGING_FORMAT", format).env("MQTT_MAX_CLIENT_ID_BYTES", 65_535).start();
-    Client::connect(&broker, &Connect::v5(client_id)).disconnect();
-    broker.eventually("the disconnect is logged", |broker| {
-        broker.log().contains("client disconnected")
-    });
-    broker.log().lines().find(|line| line.contains("client disconnected")).unwrap().to_owned()
+/// Connects with an ID that has control characters, and returns the log line about it.
+fn log_refusal(broker: &Broker, client_id: &str) -> String {
+    let mut client = Client::open(broker, Level::V5);
+    client.send(&Connect::v5(client_id).bytes());
+    client.expect_connect_refused(&[0x85]);
+    broker.eventually("the refusal is logged", |broker| broker.log().contains(REFUSED_ID));
+    broker.log().lines().find(|line| line.contains(REFUSED_ID)).unwrap().to_owned()
+}
+
+fn refusal_line(format: &str, client_id: &str) -> String {
+    let start = Start::new().env("LOGGING_FORMAT", format).env("MQTT_MAX_CLIENT_ID_BYTES", 65_535);
+    log_refusal(&start.allow_log(REFUSED_ID).start(), client_id)
 }
 
 /// A client cannot fill the disk with long log lines. The fields after the client ID are kept.
 #[test]
 fn a_long_client_id_is_truncated_in_the_log() {
     let client_id = "\u{1b}\"\\é".repeat(13_000);
-    let text = disconnect_line("text", &client_id);
+    let text = refusal_line("text", &client_id);
     assert!(text.len() < 2000, "{} bytes", text.len());
     assert!(text.contains("é…\" peer="), "{text}");
 
-    let json = disconnect_line("json", &client_id);
+    let json = refusal_line("json", &client_id);
     assert!(json.len() < 2000, "{} bytes", json.len());
     let event: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(event["client_id"], format!("{}…", "\u{1b}\"\\é".repeat(64)));
@@ -150,7 +152,7 @@ fn a_long_client_id_is_truncated_in_the_log() {
 fn the_log_escapes_controls_line_separators_and_bidi_overrides() {
     let special = "\u{7f}\u{85}\u{9b}\u{61c}\u{200f}\u{2028}\u{2029}\u{202e}\u{2066}";
     let client_id = format!("é{special}");
-    let (text, json) = (disconnect_line("text", &client_id), disconnect_line("json", &client_id));
+    let (text, json) = (refusal_line("text", &client_id), refusal_line("json", &client_id));
     for line in [&text, &json] {
         assert!(line.contains('é') && !line.chars().any(|c| special.contains(c)), "{line:?}");
     }

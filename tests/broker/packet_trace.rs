@@ -349,7 +349,7 @@ fn ctl_prints_a_trace_as_text_until_its_time_is_over() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.next().unwrap().ends_with("tracing pump"));
     let mut pump = Client::connect(&broker, &login(Level::V311).keep_alive(60));
-    pump.publish("a\u{1b}[2J qos=2", "x\ny", 1);
+    pump.publish("a\u{202e} qos=2", "x\ny", 1);
     pump.publish("t", [0, 0xFF], 1);
     pump.send_hex("36 00");
     let lines = Vec::from_iter(lines.take(10).map(|line| line["12:34:56.789 ".len()..].to_owned()));
@@ -360,7 +360,7 @@ fn ctl_prints_a_trace_as_text_until_its_time_is_over() {
         "#1  client> CONNECT version=3.1.1 cleanStart=true keepAlive=60 clientId=pump \
          userName=pump password=(hidden)",
         "#1  broker> CONNACK reason=\"0x00 accepted\" sessionPresent=false",
-        r#"#1  client> PUBLISH topic="a\u{1b}[2J qos=2" qos=1 packetId=1 payloadSize=3 payload="x\ny""#,
+        r#"#1  client> PUBLISH topic="a\u{202e} qos=2" qos=1 packetId=1 payloadSize=3 payload="x\ny""#,
         "#1  broker> PUBACK packetId=1",
         "#1  client> PUBLISH topic=t qos=1 packetId=2 payloadSize=2 payload=<00 ff>",
         "#1  broker> PUBACK packetId=2",

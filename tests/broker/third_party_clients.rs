@@ -4,11 +4,13 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use sluice_harness::certificate_authority::Authority;
+use sluice_harness::operator::{self, Operator};
 use sluice_harness::programs::{packages_folder, require, script, text};
 use sluice_harness::support::{
-    Broker, Client, Connect, Start, Transport, free_port, server_certificate,
+    Broker, Client, Connect, Start, Transport, WallClock, free_port, server_certificate,
 };
 
 /// Starts a broker, and runs one scenario of a script with it.
@@ -232,6 +234,43 @@ fn mosquitto_sub_receives_the_state_of_the_broker() {
         let lines = mosquitto.spawn(version, &arguments).lines();
         assert_eq!(lines, [format!("sluice version {}", env!("CARGO_PKG_VERSION"))]);
     }
+}
+
+/// Release 0.3.0 has written the data. It has the persistent session `screen` with a subscription to
+/// `meters/#`, a stream for these topics, and one message of each kind with a control character.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn control_characters_in_old_data_do_not_cut_off_mosquitto_sub() {
+    /// Two minutes after the data was written. The Will and the delayed message are due.
+    const UNIX_TIME_S: i64 = 1_799_561_494;
+    let (data, clock) = (tempfile::tempdir().unwrap(), WallClock::new());
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/control-characters.tar.xz");
+    let unpacked = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(data.path()).status();
+    assert!(unpacked.unwrap().success());
+    clock.set(UNIX_TIME_S - SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64);
+    let start = clock.add_to(operator::setup()).env("STORAGE_TYPE", "embedded");
+    let start = start.env("STORAGE_EMBEDDED_PATH", data.path().display());
+    let mosquitto = MosquittoClients { broker: start.allow_log("percent-encoding").start() };
+    let receive = |version, count: usize, arguments: &[&str]| {
+        let options = ["-W", "15", "-q", "1", "-F", "%t %P", "-C", &count.to_string()];
+        let mut lines = mosquitto.spawn(version, &[arguments, &options].concat()).lines();
+        lines.sort();
+        Vec::from_iter(lines.iter().map(|line| line.trim_end().to_owned()))
+    };
+    let all = [
+        "meters/delayed%0D",
+        "meters/plain",
+        "meters/property note:two%0Alines",
+        "meters/retained%0D",
+        "meters/will%EF%BF%BF",
+    ];
+    assert_eq!(receive("mqttv5", 5, &["-c", "-i", "screen", "-t", "none"]), all);
+    assert_eq!(receive("mqttv311", 1, &["-t", "meters/#"]), ["meters/retained%0D"]);
+    let replayed = receive("mqttv311", 5, &["-t", "$s/earliest/meters/#"]);
+    assert_eq!(replayed, all.map(|line| line.split(' ').next().unwrap()));
+    let operator = Operator::login(&mosquitto.broker);
+    operator.delete("/api/retained-msg?topicName=meters/retained%0D").ok();
+    assert_eq!(operator.get("/api/retained-msg?pageSize=1").ok()["data"], serde_json::json!([]));
 }
 
 /// WIL-1: Wills in every protocol version.

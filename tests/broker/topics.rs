@@ -1,8 +1,11 @@
 //! Topic names and filters (requirements `TOP-*`) are compared byte by byte, level by level.
 
-use sluice_harness::support::wire::{QOS_1, RETAIN};
+use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::scenarios::message_rules::{rewrite, set};
+use sluice_harness::support::wire::{QOS_1, QOS_2, RETAIN};
 use sluice_harness::support::{
-    Broker, Client, Connect, Level, Start, Will, hex, matches, prop, wire,
+    Broker, Client, Connect, Level, Packet, Start, Will, hex, matches, prop, wire,
 };
 
 const MALFORMED: [u8; 3] = [0x81, 0x82, 0x90];
@@ -200,6 +203,107 @@ fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
     );
 }
 
+/// Samples of the Disallowed Unicode code points (MQTT 5 section 1.5.4).
+const DISALLOWED: [&str; 4] = ["meters/A17\r/power", "\u{7f}", "é\u{85}", "a\u{ffff}"];
+const REASON: &str = "contains a control character or a non-character";
+
+/// The properties that subscribers receive as text.
+fn text_properties(text: &str) -> [Vec<u8>; 4] {
+    [prop::user(text, "v"), prop::user("k", text), prop::text(0x03, text), prop::text(0x08, text)]
+}
+
+/// Returns a broker, and a subscriber to all topics.
+fn watched_broker() -> (Broker, Client) {
+    let broker = operator::setup().allow_log(REASON).start();
+    let mut watcher = Client::connect(&broker, &Connect::v5("watcher"));
+    watcher.subscribe("#", 1);
+    (broker, watcher)
+}
+
+#[test]
+fn control_characters_end_the_connection_of_their_publisher() {
+    let (broker, mut watcher) = watched_broker();
+    let mut refused = 0;
+    for (text, flags) in DISALLOWED.into_iter().zip([QOS_1 | RETAIN, 0, QOS_2, QOS_1]) {
+        let topics = Level::ALL.map(|level| (level, text.to_owned(), Vec::new(), 0x90));
+        let delayed = (Level::V5, format!("$delayed/1/{text}"), Vec::new(), 0x90);
+        let properties = text_properties(text).map(|it| (Level::V5, "t".to_owned(), it, 0x81));
+        for (level, topic, properties, code) in
+            topics.into_iter().chain([delayed]).chain(properties)
+        {
+            let mut meter = Client::connect(&broker, &Connect::new(level, "meter"));
+            meter.send(&wire::publish(level, flags, &topic, 7, &properties, "5"));
+            let closed = meter.expect_close();
+            assert_eq!(closed.reason(), level.is_v5().then_some(code), "{closed:?}");
+            assert_eq!(closed.packets.len(), usize::from(level.is_v5()), "{closed:?}");
+            if let [Packet::Disconnect { properties, .. }] = &closed.packets[..] {
+                let reason = String::from_utf8_lossy(properties.bytes(0x1F).unwrap());
+                assert!(reason.contains(REASON), "{reason}");
+            }
+            refused += 1;
+        }
+    }
+    broker.await_dropped("Delivery failed", refused);
+    broker.eventually("the log names the topic", |it| it.log().contains(r"meters/A17\r/power"));
+    // Binary fields are not restricted.
+    watcher.publish_with("é", "\r\0", QOS_1, &prop::text(0x09, "\r\0"));
+    assert_eq!(watcher.recv_and_ack().topic(), "é");
+}
+
+#[test]
+fn control_characters_are_refused_in_client_ids_wills_and_filters() {
+    let (broker, mut watcher) = watched_broker();
+    let operator = Operator::login(&broker);
+    for text in DISALLOWED {
+        let with_will = |will| Connect::v5("meter").will(will);
+        let names = [(Connect::v5(text), 0x85), (with_will(Will::new(text, "")), 0x90)];
+        let wills = text_properties(text).map(|it| (with_will(Will::new("t", "").with(it)), 0x81));
+        for (connect, code) in names.into_iter().chain(wills) {
+            let mut client = Client::open(&broker, Level::V5);
+            client.send(&connect.bytes());
+            assert!(matches!(client.recv(), Packet::Connack { code: it, .. } if it == code));
+        }
+        assert_eq!(watcher.subscribe(text, 1), 0x8F);
+        for operation in ["PUBLISH", "SUBSCRIBE"] {
+            let query = json!({ "clientId": "c", "operation": operation, "topic": text });
+            assert_eq!(operator.post("/api/access-check", &query).ok()["allowed"], false);
+        }
+    }
+}
+
+#[test]
+fn control_characters_are_refused_from_the_api_and_from_rules() {
+    let (broker, mut watcher) = watched_broker();
+    let operator = Operator::login(&broker);
+    for message in [
+        json!({ "topic": "a\r", "payload": "" }),
+        json!({ "topic": "a", "payload": "", "properties": { "contentType": "\0" } }),
+        json!({ "topic": "a", "payload": "", "properties": { "userProperties": { "k": "\n" } } }),
+    ] {
+        let response = operator.post("/api/mqtt/publish", &message);
+        assert!(response.status == 400 && response.text.contains(REASON), "{}", response.text);
+    }
+
+    let rules = [rewrite("add", "^add$", "added\r"), rewrite("strip/+", r"^strip/(.*)\r$", "$1")];
+    set(&broker, &broker, "rewrite", &json!(rules));
+    let mut meter = Client::connect(&broker, &Connect::v5("meter"));
+    assert_eq!(meter.publish("strip/A17\r", "", 1), 0);
+    assert_eq!(watcher.recv_and_ack().topic(), "A17");
+    meter.send(&wire::publish(Level::V5, QOS_1, "add", 7, &[], ""));
+    assert_eq!(meter.expect_close().reason(), Some(0x90));
+
+    let target = json!({ "topicName": "out/${payload.name}", "allowedTopics": ["out/+"] });
+    let configuration = json!({ "topicFilters": ["in"], "clientConfiguration": target });
+    let republish = json!({ "name": "r", "type": "REPUBLISH", "configuration": configuration });
+    let saved = operator.post("/api/integration", &republish).ok();
+    for name in ["a\r", "b"] {
+        watcher.publish("in", json!({ "name": name }).to_string(), 1);
+    }
+    assert_eq!([(); 3].map(|()| watcher.recv_and_ack().topic()), ["in", "in", "out/b"]);
+    let path = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+    broker.eventually("it is a dead letter", |_| operator.get(&path).ok()["deadLetters"] == 1);
+}
+
 /// TOP-7, MQTT-1.5.4-3: a byte order mark is part of the topic.
 #[test]
 fn a_byte_order_mark_is_kept() {
@@ -281,8 +385,8 @@ fn similar_client_ids_have_separate_sessions() {
     let long_b = format!("{}b", "x".repeat(200));
     let ids = [
         "a:b", "a{b}", "a%2Fb", "a b", "../x", "a.b", "a_b", "A", "a", "a/b", "a|b", "a\\b",
-        "a\"b", "a'b", "a*b", "a+b", "a#b", "$a", "{a}", "a\u{1}b", "a\tb", " a", "a ", "-", "--",
-        ".", "..", "\u{e9}", "e\u{301}", "ids", "a,b", "a;b", "a=b", "a?b", &long_a, &long_b,
+        "a\"b", "a'b", "a*b", "a+b", "a#b", "$a", "{a}", "a\u{a0}b", "a%09b", " a", "a ", "-",
+        "--", ".", "..", "\u{e9}", "e\u{301}", "ids", "a,b", "a;b", "a=b", "a?b", &long_a, &long_b,
     ];
     for id in ids {
         let mut client = Client::connect(&broker, &Connect::v311(id).persistent());
@@ -308,7 +412,7 @@ fn similar_client_ids_have_separate_sessions() {
 fn similar_topics_are_kept_apart() {
     let mut broker = Broker::start();
     let topics = [
-        "a.b", "a_b", "a:b", "a/b", "a b", "a%b", "a{b}", "A", "a", "a/", "/a", "a\"b", "a\nb",
+        "a.b", "a_b", "a:b", "a/b", "a b", "a%b", "a{b}", "A", "a", "a/", "/a", "a\"b", "a%0Ab",
         "a\\b", "a,b", "a|b", "a*b", " ", "\u{e9}", "e\u{301}",
     ];
     let mut publisher = Client::connect(&broker, &Connect::v311("publisher"));

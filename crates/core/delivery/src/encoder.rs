@@ -1,9 +1,10 @@
 //! Encodes the PUBLISH packets of one connection.
 
 use sluice_mqtt::codec::PublishHeader;
+use sluice_mqtt::disallowed::{check_message, escape, escape_properties};
 use sluice_mqtt::{PacketId, QoS};
 use sluice_storage::{Erasures, MessageRef};
-use sluice_telemetry::clock;
+use sluice_telemetry::{Throttle, clock};
 
 use super::alias::{AliasLookup, Aliases};
 use super::client_topics::visible_topic;
@@ -13,6 +14,8 @@ use super::output::Output;
 use super::questions::Questions;
 use super::unacked_group_messages::pins_other_messages;
 use super::{DeliveryConfig, OutboxSettings, Outgoing, Permission};
+
+static ESCAPED_LOG: Throttle = Throttle::per_minute();
 
 /// The result of sending one copy of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,8 +93,20 @@ impl Encoder {
             Some(false) => return SendOutcome::Denied,
             None => return SendOutcome::Undecided,
         }
+        let v5 = self.settings.version.is_v5();
+        let properties = if v5 { view.properties } else { &[] };
         let properties =
-            mount.own_properties(view.properties, copy.batch.publisher().client_id.as_str());
+            mount.own_properties(properties, copy.batch.publisher().client_id.as_str());
+        let escaped;
+        let (topic, properties) = if check_message(topic, &properties).is_ok() {
+            (topic, &*properties)
+        } else {
+            let Some(both) = escape_message(topic, &properties) else {
+                return SendOutcome::TooLarge;
+            };
+            escaped = both;
+            (escaped.0.as_str(), escaped.1.as_slice())
+        };
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
         // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
         let expiry_s = match copy.batch.expires_at_ms(copy.index) {
@@ -103,7 +118,6 @@ impl Encoder {
                 left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
             },
         };
-        let v5 = self.settings.version.is_v5();
         let mut aliased = match &self.aliases {
             Some(aliases) => aliases.look_up(topic),
             None => AliasLookup::No,
@@ -121,7 +135,7 @@ impl Encoder {
             },
             expiry_s: if v5 { expiry_s } else { None },
             subscription_ids: if v5 { copy.subscription_ids } else { &[] },
-            properties: if v5 { &properties } else { &[] },
+            properties,
             payload_len: view.payload.len(),
         };
         if let Some(max) = self.settings.maximum_packet_size
@@ -161,4 +175,19 @@ impl Encoder {
             qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
         SendOutcome::Sent
     }
+}
+
+/// Makes a stored message safe for clients that disconnect at a control character. Returns `None`
+/// if a text becomes too long for MQTT.
+#[cold]
+fn escape_message(topic: &str, properties: &[u8]) -> Option<(String, Vec<u8>)> {
+    if let Some(suppressed) = ESCAPED_LOG.ready() {
+        tracing::warn!(
+            topic,
+            suppressed,
+            "percent-encoding control characters in a stored message"
+        );
+    }
+    let topic = Some(escape(topic)).filter(|topic| u16::try_from(topic.len()).is_ok())?;
+    Some((topic.into_owned(), escape_properties(properties).ok()?))
 }

@@ -5,6 +5,7 @@
 
 mod client_id;
 pub mod codec;
+pub mod disallowed;
 mod event_type;
 mod message;
 pub mod mount;

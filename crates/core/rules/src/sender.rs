@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
+use sluice_mqtt::disallowed::is_disallowed;
 use sluice_mqtt::mount::{Mount, SENDER_ID as CLIENT_ID, SENDER_USERNAME as USERNAME};
 use sluice_topic_index::Trie;
 
@@ -73,7 +74,9 @@ impl SenderTopics {
         if self.contains(topic) || (!mount.is_root() && has_global()) {
             let out = properties.to_mut();
             put(out, ForwardedProperty::User(CLIENT_ID, client.id));
-            if let Some(username) = client.username {
+            // The client cannot change the name in its token or certificate, so its messages are
+            // not refused for it.
+            if let Some(username) = client.username.filter(|name| !is_disallowed(name)) {
                 put(out, ForwardedProperty::User(USERNAME, username));
             }
             put(out, ForwardedProperty::User(TIMESTAMP, &now_ms().to_string()));
@@ -123,11 +126,9 @@ fn without<'a>(properties: &'a [u8], names: &[&str]) -> Cow<'a, [u8]> {
     Cow::Owned(out)
 }
 
-/// A user name from a token or a certificate need not be a valid MQTT string. It is then left out,
-/// because subscribers would treat the packet as malformed.
+/// A user name from a token or a certificate can be too long for MQTT. It is then left out.
 fn put(out: &mut Vec<u8>, property: ForwardedProperty<'_>) {
-    let has_nul = matches!(property, ForwardedProperty::User(_, value) if value.contains('\0'));
-    if has_nul || put_forwarded_property(out, property).is_err() {
+    if put_forwarded_property(out, property).is_err() {
         tracing::debug!("omitting a sender property that is not a valid MQTT string");
     }
 }

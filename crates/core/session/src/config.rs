@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sluice_limits::{Adjustable, DataLimit, RateWindows};
 use sluice_mqtt::TopicFilter;
+use sluice_mqtt::disallowed::is_disallowed;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -118,6 +119,8 @@ impl Config {
     pub fn restriction_of(&self, filter: &TopicFilter) -> Option<TopicRestriction> {
         if self.has_too_many_levels(filter.plain()) {
             Some(TopicRestriction::TooManyLevels)
+        } else if is_disallowed(filter.as_str()) {
+            Some(TopicRestriction::DisallowedText)
         } else if filter.plain() == "#" && !self.allow_root_wildcard {
             Some(TopicRestriction::RootWildcard)
         } else if filter.is_shared() && !self.shared_subscriptions {
@@ -132,6 +135,8 @@ impl Config {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicRestriction {
     TooManyLevels,
+    /// See [`sluice_mqtt::disallowed`].
+    DisallowedText,
     /// The filter `#` is disabled.
     RootWildcard,
     /// Shared subscriptions are disabled (SHR-14).

@@ -158,14 +158,6 @@ impl Message {
     }
 }
 
-/// Whether the text contains a Disallowed Unicode code point (MQTT 5 section 1.5.4).
-pub(crate) fn is_disallowed(text: &str) -> bool {
-    text.chars().any(|character| {
-        let code = u32::from(character);
-        character.is_control() || (0xfdd0..=0xfdef).contains(&code) || (code & 0xffff) >= 0xfffe
-    })
-}
-
 /// A message from another system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedMessage {

@@ -1,13 +1,13 @@
 //! What republishing and sources do with a message before they publish it in Sluice.
 
 use serde_json::{Value, json};
+use sluice_mqtt::disallowed::check_message;
 use sluice_mqtt::{QoS, TopicFilter, check_topic_name, has_reserved_prefix, matches};
 
 use crate::ReceivedMessage;
 use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, ExpressionContext};
 use crate::format::Format;
-use crate::message::is_disallowed;
 use crate::template::{Escape, Template};
 
 pub(crate) const TOPIC: &str = "clientConfiguration.topicName";
@@ -77,9 +77,10 @@ impl Content<'_> {
         topic: String,
         expiry_s: Option<u32>,
         properties: Vec<u8>,
-    ) -> ReceivedMessage {
+    ) -> Result<ReceivedMessage, String> {
+        check_text(&topic, &properties)?;
         let Self { payload, qos, retain, .. } = self;
-        ReceivedMessage { topic, payload, qos, retain, expiry_s, properties }
+        Ok(ReceivedMessage { topic, payload, qos, retain, expiry_s, properties })
     }
 }
 
@@ -136,12 +137,7 @@ impl Reshape {
         }
         let mut user_properties = Vec::new();
         for (name, value) in &self.user_properties {
-            let value = value.fill(context, Escape::No)?;
-            // Subscribers may close their connections because of these (MQTT 5 section 1.5.4).
-            if is_disallowed(name) || is_disallowed(&value) {
-                return Err(format!("the user property {name:?} contains a control character"));
-            }
-            user_properties.push((name.as_str(), value));
+            user_properties.push((name.as_str(), value.fill(context, Escape::No)?));
         }
         Ok(Some(Content {
             payload,
@@ -199,6 +195,11 @@ pub(crate) fn fill_topic(
     let topic = template.fill(context, escape)?;
     check_topic(&topic).map_err(|reason| format!("the topic {topic:?} {reason}"))?;
     Ok(topic)
+}
+
+pub(crate) fn check_text(topic: &str, properties: &[u8]) -> Result<(), String> {
+    check_message(topic, properties)
+        .map_err(|error| format!("cannot publish to {topic:?}: {error}"))
 }
 
 fn check_topic(topic: &str) -> Result<(), String> {

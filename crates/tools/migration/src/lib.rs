@@ -55,6 +55,18 @@ pub struct Import {
 }
 
 impl Import {
+    /// Reports the message instead if no client could publish it in Sluice.
+    fn add_retained(&mut self, message: ImportedMessage) {
+        match sluice_mqtt::disallowed::check_message(&message.topic, &message.properties) {
+            Ok(()) => self.retained.push(Arc::new(message)),
+            Err(reason) => self.stops.push(format!(
+                "the retained message of {:?} is not imported, and its publisher will be refused: \
+                 {reason}",
+                message.topic
+            )),
+        }
+    }
+
     fn remove_repeated_lines(&mut self) {
         let mut seen = HashSet::new();
         self.notes.retain(|note| seen.insert(note.clone()));

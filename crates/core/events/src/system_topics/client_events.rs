@@ -1,6 +1,7 @@
 //! Messages about clients that connect or disconnect, with the topics and field names of EMQX.
 
 use serde_json::json;
+use sluice_mqtt::disallowed::escape;
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ReasonCode, check_topic_name};
 
@@ -46,7 +47,8 @@ pub(super) fn topic(event: &ClientEvent, kind: ClientEventKind, mount: &Mount) -
 
 /// Percent-encodes the characters that are special in topics, so that the text is one topic level.
 fn escape_level(text: &str) -> String {
-    text.replace('%', "%25").replace('/', "%2F").replace('+', "%2B").replace('#', "%23")
+    let text = text.replace('%', "%25").replace('/', "%2F").replace('+', "%2B").replace('#', "%23");
+    escape(&text).into_owned()
 }
 
 pub(super) fn payload(
@@ -116,6 +118,7 @@ mod tests {
         let expected = "$SYS/brokers/n%2F1/clients/a%2Fb%2B%23%252F/connected";
         assert_eq!(topic_of("a/b+#%2F").as_deref(), Some(expected));
         assert!(is_client_event(expected), "this topic needs an explicit authorization rule");
+        assert_eq!(topic_of("a\r").unwrap(), "$SYS/brokers/n%2F1/clients/a%0D/connected");
         assert_eq!(topic_of(&"x".repeat(65_535)), None, "the topic would be too long");
         assert_eq!(topic_for(ClientEventKind::Refused, "c"), None);
     }

@@ -40,6 +40,20 @@ fn read_property<'a>(
     }))
 }
 
+/// Whether `test` accepts one of the strings in the properties. Unlike [`forwarded_properties`], this
+/// does not validate them, so it is faster, and does not stop at U+0000.
+#[inline]
+pub(crate) fn any_forwarded_text(encoded: &[u8], test: impl Fn(&[u8]) -> bool) -> bool {
+    let mut reader = PacketReader::new(encoded);
+    let mut test_next = || match reader.u8()? {
+        id::PAYLOAD_FORMAT => reader.u8().map(|_| false),
+        id::CORRELATION_DATA => reader.binary().map(|_| false),
+        id::USER_PROPERTY => Ok(test(reader.binary()?) || test(reader.binary()?)),
+        _ => reader.binary().map(&test),
+    };
+    std::iter::from_fn(|| test_next().ok()).any(|is_accepted| is_accepted)
+}
+
 /// Appends a property. Fails and changes nothing if a field is too long for MQTT. The caller must
 /// ensure that only [`ForwardedProperty::User`] is repeated, that a response topic is a valid topic
 /// name, and that no text contains U+0000.

@@ -28,6 +28,7 @@ pub use describe::{
 };
 pub use encode::{EncodeLimits, PublishHeader, connack_v3_code, encode, encode_ack, encode_within};
 pub use error::{DecodeError, DecodeErrorKind, EncodeError};
+pub(crate) use forwarded::any_forwarded_text;
 pub use forwarded::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 pub use frame::{
     FrameLength, MAX_PACKET_SIZE, Peer, frame_length, peek_protocol_level, peek_size_and_topic,

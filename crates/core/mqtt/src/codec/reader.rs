@@ -100,8 +100,8 @@ impl<'a> PacketReader<'a> {
     }
 
     /// Reads a UTF-8 string. U+0000 and invalid UTF-8 are malformed (MQTT-1.5.4-1, -2). Other
-    /// control characters and non-characters are accepted, although clients should not send them. A
-    /// byte order mark is kept (MQTT-1.5.4-3).
+    /// control characters are left to [`crate::disallowed`]. A byte order mark is kept
+    /// (MQTT-1.5.4-3).
     #[inline]
     pub(super) fn text(&mut self) -> Result<&'a str> {
         let bytes = self.binary()?;

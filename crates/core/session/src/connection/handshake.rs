@@ -9,6 +9,7 @@ use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
     Peer, connack_v3_code, encode_within,
 };
+use sluice_mqtt::disallowed::is_disallowed;
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_rules::RuleStore;
@@ -41,6 +42,7 @@ use crate::subscribe::change::Subscribing;
 use crate::trace::tap::Tap;
 use crate::trace::traces::Traces;
 
+static DISALLOWED_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
 static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
 
 /// Accepts or refuses new clients.
@@ -258,7 +260,8 @@ impl Handshakes {
             let cause = "the prefix $tenant/ is reserved";
             return Err(Refusal::because(ReasonCode::ClientIdentifierNotValid, cause));
         }
-        check_client_id_size(&self.config, connect, peer)
+        check_client_id_size(&self.config, connect, peer)?;
+        check_client_id_text(&connect.client_id, peer)
     }
 
     /// It does not matter whether that tenant exists, or clients could probe for names.
@@ -502,6 +505,18 @@ fn check_client_id_size(
     let detail =
         format!("the client ID has {bytes} bytes, but MQTT_MAX_CLIENT_ID_BYTES is {limit}");
     Err(Refusal { detail: Some(detail), ..ReasonCode::ClientIdentifierNotValid.into() })
+}
+
+/// A client ID becomes part of topics and properties that other clients receive.
+fn check_client_id_text(client_id: &str, peer: &PeerInfo) -> Result<(), Refusal> {
+    if !is_disallowed(client_id) {
+        return Ok(());
+    }
+    let cause = "the client ID contains a control character or a non-character";
+    if let Some(suppressed) = DISALLOWED_CLIENT_ID_LOG.ready() {
+        tracing::warn!(client_id, %peer, suppressed, "rejecting client: {cause}");
+    }
+    Err(Refusal::because(ReasonCode::ClientIdentifierNotValid, cause))
 }
 
 /// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).

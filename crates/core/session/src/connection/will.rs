@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_mqtt::codec::{Connect, Will};
+use sluice_mqtt::disallowed::check_message;
 use sluice_mqtt::{ClientId, ReasonCode, is_bridge_state, is_reserved};
 use sluice_rules::{Client, RuleStore, sender};
 use sluice_security::{Grant, Requests, Security, Sender};
@@ -68,6 +69,10 @@ impl WillChecks {
         })?;
         let original = rewritten.map(|topic| std::mem::replace(&mut will.topic, topic));
         self.check_topic(id, &will.topic)?;
+        check_message(&will.topic, &will.properties).map_err(|text| {
+            let error = text.as_decode_error();
+            refuse_will(error.reason, id, &will.topic, error.detail)
+        })?;
         let too_long = |_| {
             let reason = "it or its Response Topic is too long together with the client's prefix";
             refuse_will(ReasonCode::TopicNameInvalid, id, &will.topic, reason)

@@ -11,7 +11,8 @@ use sluice_delivery::OutgoingAck;
 use sluice_limits::quota::Charge;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
-use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
+use sluice_mqtt::disallowed::check_message;
+use sluice_mqtt::{PacketId, QoS, ReasonCode, is_reserved};
 use sluice_routing::{DelayedMessages, RateLimits, RetainedTable, Subscriptions};
 use sluice_rules::RuleStore;
 use sluice_security::{Requests, TopicService};
@@ -30,7 +31,7 @@ use super::flow::FlowControl;
 use super::gate::{Admission, Load, Ticket};
 use super::limiter::{LimitDecision, PublishLimiter};
 use super::polling::UnlessQuota;
-use super::refusal::Refusal;
+use super::refusal::{Refusal, warn_of_disallowed_text};
 use super::rules::ConnectionRules;
 use super::service::{MustAsk, ServiceCheck};
 use super::sparkplug::admit_certificate;
@@ -369,6 +370,9 @@ impl Inbound {
         if self.is_invalid_topic(own_topic) {
             return self.reject(topic, publish, Refusal::InvalidTopic);
         }
+        if let Err(text) = check_message(topic, &publish.properties) {
+            return self.reject(topic, publish, Refusal::Disallowed(text));
+        }
         if delay.is_none() && self.shared.flow.waiting_wills().contains(topic) {
             return Ok(self.postpone(publish, exchange, PublishResult::WaitForWills(topic.into())));
         }
@@ -476,10 +480,11 @@ impl Inbound {
         self.conn.grant.as_ref().is_some_and(|grant| !grant.may_publish_with(topic, message()))
     }
 
-    /// Whether this node rejects all messages with this topic.
+    /// Whether this node rejects all messages with this topic. The decoder or a rewrite rule has
+    /// checked its syntax, but removing a prefix can leave it empty.
     fn is_invalid_topic(&self, topic: &str) -> bool {
         let has_too_many_levels = self.shared.config.has_too_many_levels(topic);
-        is_reserved(topic) || has_too_many_levels || check_topic_name(topic).is_err()
+        is_reserved(topic) || has_too_many_levels || topic.is_empty()
     }
 
     fn check_limits(
@@ -569,10 +574,15 @@ impl Inbound {
             self.shared.events.reporter().publish_denied(&self.conn, topic);
         }
         self.count_refused(refusal.drop_reason(), topic);
+        if let Refusal::Disallowed(text) = refusal {
+            warn_of_disallowed_text(self.publisher.client_id.as_str(), topic, text);
+            // Only a DISCONNECT can name the cause at every QoS, and for a property.
+            return Err(refusal.error());
+        }
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
             if !refusal.is_acknowledged_in_v3(self.own_topic(topic), self.shared.ignores_denied) {
-                return Err(refusal.v3_error());
+                return Err(refusal.error());
             }
             let ack = OutgoingAck { kind: ack_of(publish.qos), id, reason: ReasonCode::Success };
             self.current().acks.push(ack);

@@ -1,8 +1,11 @@
 //! The reasons for which a PUBLISH is refused, other than rate limits.
 
 use sluice_mqtt::codec::DecodeError;
+use sluice_mqtt::disallowed::DisallowedText;
 use sluice_mqtt::{ReasonCode, is_bridge_state, is_reserved};
-use sluice_telemetry::DropReason;
+use sluice_telemetry::{DropReason, Throttle};
+
+static DISALLOWED_TEXT_LOG: Throttle = Throttle::per_minute();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
@@ -10,6 +13,7 @@ pub(super) enum Refusal {
     /// The topic service is away. The client may try again.
     NoAnswer,
     InvalidTopic,
+    Disallowed(DisallowedText),
     /// The rewrite rule for the topic yields no valid topic for this client.
     FailedRewrite,
     /// Message rules have made the message too large for the log.
@@ -24,6 +28,7 @@ impl Refusal {
             Self::Denied => ReasonCode::NotAuthorized,
             Self::NoAnswer => ReasonCode::UnspecifiedError,
             Self::InvalidTopic | Self::FailedRewrite => ReasonCode::TopicNameInvalid,
+            Self::Disallowed(text) => text.as_decode_error().reason,
             Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit => ReasonCode::QuotaExceeded,
         }
     }
@@ -31,7 +36,9 @@ impl Refusal {
     pub(super) fn drop_reason(self) -> DropReason {
         match self {
             Self::Denied => DropReason::NotAuthorized,
-            Self::NoAnswer | Self::InvalidTopic | Self::FailedRewrite => DropReason::DeliveryFailed,
+            Self::NoAnswer | Self::InvalidTopic | Self::Disallowed(_) | Self::FailedRewrite => {
+                DropReason::DeliveryFailed
+            }
             Self::TooLarge => DropReason::PacketTooLarge,
             Self::RetainedLimit | Self::DelayedLimit => DropReason::QuotaExceeded,
         }
@@ -48,6 +55,7 @@ impl Refusal {
                 ignores_denied && is_reserved(topic) && !topic.starts_with("$delayed/")
             }
             Self::NoAnswer
+            | Self::Disallowed(_)
             | Self::FailedRewrite
             | Self::TooLarge
             | Self::RetainedLimit
@@ -55,9 +63,10 @@ impl Refusal {
         }
     }
 
-    /// The error that ends the connection of an MQTT 3.x client.
-    pub(super) fn v3_error(self) -> DecodeError {
+    /// The error that ends the connection, if no acknowledgement can report the refusal.
+    pub(super) fn error(self) -> DecodeError {
         let text = match self {
+            Self::Disallowed(text) => return text.as_decode_error(),
             Self::Denied => "PUBLISH denied by topic rules; MQTT 3.x has no reason code for this",
             Self::NoAnswer => {
                 "the topic service gives no answer; MQTT 3.x has no reason code for this"
@@ -79,5 +88,11 @@ impl Refusal {
             }
         };
         DecodeError::protocol(text).with_reason(self.code())
+    }
+}
+
+pub(super) fn warn_of_disallowed_text(client_id: &str, topic: &str, reason: DisallowedText) {
+    if let Some(suppressed) = DISALLOWED_TEXT_LOG.ready() {
+        tracing::warn!(client_id, topic, %reason, suppressed, "disconnecting a publisher");
     }
 }

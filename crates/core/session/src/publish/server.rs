@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use sluice_delivery::SessionHandles;
 use sluice_limits::quota::{Charge, QuotaDecision};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
+use sluice_mqtt::disallowed::{DisallowedText, check_message};
 use sluice_mqtt::mount::Mount;
 use sluice_mqtt::{ClientId, QoS, check_topic_name, is_reserved};
 use sluice_routing::{DelayedMessages, OnShortage, RateLimits, RetainedTable, Subscriptions};
@@ -59,6 +60,8 @@ pub enum PublishError {
          reserved level such as $SYS, or have too many levels"
     )]
     InvalidTopic,
+    #[error(transparent)]
+    Disallowed(#[from] DisallowedText),
     #[error("the limit for retained messages is reached")]
     RetainedLimit,
     #[error("the limit for delayed messages is reached")]
@@ -249,6 +252,7 @@ impl ServerPublisher {
         {
             return Err(PublishError::InvalidTopic);
         }
+        check_message(topic, &message.properties)?;
         let sender = Client { id: publisher.as_str(), username: None, address: None };
         let properties =
             destination.stamp(&rules, &mount, &message.properties, message.retain, &sender);

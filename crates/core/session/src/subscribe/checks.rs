@@ -116,6 +116,7 @@ impl Checks {
         }
         match self.config.restriction_of(&topics) {
             Some(TopicRestriction::TooManyLevels) => Err(Denial::TooManyLevels),
+            Some(TopicRestriction::DisallowedText) => Err(Denial::DisallowedText),
             Some(TopicRestriction::RootWildcard) => Err(Denial::RootWildcard),
             Some(TopicRestriction::SharedSubscription) => Err(Denial::SharesDisabled),
             None => Ok(()),

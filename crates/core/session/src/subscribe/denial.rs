@@ -14,6 +14,7 @@ pub(crate) enum Denial {
     OutsideMount,
     TenantGroup,
     TooManyLevels,
+    DisallowedText,
     RootWildcard,
     Unserved,
     SharesDisabled,
@@ -56,6 +57,7 @@ impl Denial {
             | Self::SharedReplay
             | Self::NoStream
             | Self::TooManyLevels
+            | Self::DisallowedText
             | Self::RootWildcard
             | Self::Unserved
             | Self::UnregisteredGroup
@@ -85,6 +87,7 @@ impl Denial {
             Self::OutsideMount => "the filter is outside the client's tenant or mount point",
             Self::TenantGroup => "group names that start with $tenant: are reserved",
             Self::TooManyLevels => "the filter has more levels than mqtt.topic.max-segments-count",
+            Self::DisallowedText => "the filter contains a control character or a non-character",
             Self::RootWildcard => "mqtt.subscription.allow-root-multi-level-wildcard is false",
             Self::Unserved => {
                 "nothing would arrive: Sluice does not publish on these reserved topics, and \

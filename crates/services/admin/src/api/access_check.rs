@@ -8,6 +8,7 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sluice_mqtt::TopicFilter;
+use sluice_mqtt::disallowed::is_disallowed;
 use sluice_mqtt::mount::Mount;
 use sluice_rules::Client;
 use sluice_security::{AccessDecision, AccessQuery, Configurable, Operation, TrialClient};
@@ -225,6 +226,9 @@ fn checked_topics(
 
 /// Returns the broker setting, if any, that forbids the topic for all clients.
 fn restriction_of(config: &session::Config, query: &AccessQuery<'_>) -> Option<TopicRestriction> {
+    if is_disallowed(query.topic) {
+        return Some(TopicRestriction::DisallowedText);
+    }
     if query.operation == Operation::Publish {
         return config.has_too_many_levels(query.topic).then_some(TopicRestriction::TooManyLevels);
     }
@@ -235,6 +239,9 @@ fn explain(restriction: TopicRestriction) -> &'static str {
     match restriction {
         TopicRestriction::TooManyLevels => {
             "The topic has more levels than `mqtt.topic.max-segments-count` allows."
+        }
+        TopicRestriction::DisallowedText => {
+            "The topic contains a control character or a non-character."
         }
         TopicRestriction::RootWildcard => {
             "The filter `#` is disabled (`mqtt.subscription.allow-root-multi-level-wildcard`)."

@@ -136,7 +136,7 @@ async fn publish(
     let published = api.sessions.publisher().publish_in(scope.mount(), message).await;
     let has_subscribers = published.map_err(|error| {
         let status = match error {
-            PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
+            PublishError::InvalidTopic | PublishError::Disallowed(_) => StatusCode::BAD_REQUEST,
             PublishError::RetainedLimit
             | PublishError::DelayedLimit
             | PublishError::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
@@ -222,11 +222,6 @@ impl PropertiesBody {
             Some(UserProperties::Object(pairs)) => pairs.iter().collect(),
             None => Vec::new(),
         };
-        let user_texts = user.iter().flat_map(|&(name, value)| [name, value]);
-        if self.content_type.iter().chain(user_texts).any(|text| text.contains('\0')) {
-            // Clients would close their connection (MQTT-1.5.4-2).
-            return Err(ApiError::invalid("a property must not contain U+0000"));
-        }
         if let Some(format @ 2..) = self.payload_format_indicator {
             let text = format!("payloadFormatIndicator is {format}; expected 0 or 1");
             return Err(ApiError::invalid(text));

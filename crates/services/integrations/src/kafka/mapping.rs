@@ -7,7 +7,6 @@ use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, ExpressionContext};
 use crate::feed::{INCOMPLETE, MAX_RECORD_BYTES};
 use crate::format::{Format, SELECTION};
-use crate::message::is_disallowed;
 use crate::reshape::{KEYS, Reshape, fill_topic, read_topic};
 use crate::template::{Escape, Template};
 
@@ -73,9 +72,6 @@ impl Mapping {
             return Ok(None);
         }
         let topic = fill(&self.topic)?;
-        if is_disallowed(&topic) {
-            return Err(format!("the topic {topic:?} contains a control character"));
-        }
         self.reshape.check_allowed(&topic)?;
         let headers = record.user_properties.iter().map(|(name, value)| (&**name, &**value));
         if headers.clone().any(|header| header == (SOURCE_MARK, id)) {
@@ -84,13 +80,10 @@ impl Mapping {
         let Some(content) = self.reshape.content(context, None)? else { return Ok(None) };
         let mut properties = Vec::with_capacity(64);
         for (name, value) in headers.chain(content.added_properties()).chain([(SOURCE_MARK, id)]) {
-            if is_disallowed(name) {
-                return Err(format!("the header name {name:?} contains a control character"));
-            }
             put_forwarded_property(&mut properties, ForwardedProperty::User(name, value))
                 .map_err(|_| format!("the header {name:?} is too large"))?;
         }
-        let message = content.into_message(topic, None, properties);
+        let message = content.into_message(topic, None, properties)?;
         if message.properties.len() + message.payload.len() > MAX_RECORD_BYTES {
             return Err("the message is too large".into());
         }

@@ -18,6 +18,7 @@ use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::BorrowedMessage;
 use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
+use sluice_mqtt::disallowed::is_disallowed;
 use sluice_telemetry::clock;
 use tokio::sync::mpsc::{Receiver, Sender};
 
@@ -25,7 +26,6 @@ use super::group::{Group, GroupSettings};
 use super::ledger::is_missing;
 use super::offsets::offsets_of;
 use super::turns::Round;
-use crate::message::is_disallowed;
 use crate::{FeedBatch, Message, MessageId};
 
 /// An idle reader notices this late that it should stop.

@@ -16,6 +16,7 @@ use super::topics::Topics;
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::format::Format;
+use crate::reshape::check_text;
 use crate::template::Escape;
 use crate::{Message, MessageId, ReceivedMessage};
 
@@ -31,6 +32,9 @@ const MESSAGE_ID: &str = "sluice-id";
 /// property a second time to each message that it sends, with its client ID as the value. It also
 /// ignores received messages that carry this second value.
 const ORIGIN: &str = "sluice-bridge";
+
+/// Mosquitto closes the connection if a topic has more levels.
+const MAX_TOPIC_LEVELS: usize = 201;
 
 /// A message in the form in which it is published.
 pub(super) struct Publication {
@@ -55,6 +59,14 @@ pub(super) enum OrderKey<'a> {
 }
 
 impl Publication {
+    /// Why a broker may treat the message as malformed, although it is valid.
+    ///
+    /// Such a broker closes the connection, often without a reason, just as in an outage. The bridge
+    /// then rejects only a suspected message, or it would discard its backlog in an outage.
+    pub(super) fn suspected_fault(&self) -> Option<&'static str> {
+        (self.topic.split('/').count() > MAX_TOPIC_LEVELS).then_some("a topic has too many levels")
+    }
+
     /// A message without properties, which comes from no client.
     pub(super) fn plain(topic: &str, qos: QoS, payload: Bytes) -> Self {
         Self {
@@ -172,6 +184,8 @@ impl Converter {
         }
         let topic = topic.or_else(|template| template.fill(context, Escape::No))?;
         check_topic_name(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
+        let properties = self.properties(message, id)?;
+        check_text(&topic, if self.broker.version().is_v5() { &properties } else { &[] })?;
         let payload = self.format.body(context)?;
         self.broker.service().check_message(&topic, &payload)?;
         // As in TBMQ, these two settings do not apply to client events.
@@ -183,7 +197,7 @@ impl Converter {
             qos: qos.min(max_qos).min(self.broker.max_qos()),
             retain: retain.unwrap_or(message.retain),
             expiry_s,
-            properties: self.properties(message, id)?,
+            properties,
             payload,
             publisher: Arc::clone(&message.client_id),
             live_at_ms: None,

@@ -11,7 +11,7 @@ use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, ExpressionContext};
 use crate::feed::MAX_RECORD_BYTES;
 use crate::format::Format;
-use crate::reshape::{RECEIVE_KEYS, RECEIVE_SELECTION, Reshape};
+use crate::reshape::{RECEIVE_KEYS, RECEIVE_SELECTION, Reshape, check_text};
 use crate::template::Escape;
 use crate::{LocalPublisher, Message, ReceivedMessage};
 
@@ -46,6 +46,7 @@ impl Inbound {
         if let Ok(topic) = &renamed
             && !self.topics.reshapes_received()
         {
+            check_text(topic, &publish.properties)?;
             return self.check(topic).map(|()| Some(unchanged(publish, topic.clone())));
         }
         let message = to_message(publish);
@@ -60,7 +61,7 @@ impl Inbound {
         self.reshape.check_allowed(&topic)?;
         let properties =
             message.encode_properties(content.is_same_payload, content.added_properties())?;
-        let converted = content.into_message(topic, publish.expiry_s, properties);
+        let converted = content.into_message(topic, publish.expiry_s, properties)?;
         if converted.properties.len() + converted.payload.len() > MAX_RECORD_BYTES {
             return Err("the message is too large".into());
         }
@@ -134,5 +135,7 @@ mod tests {
         let inbound = Inbound::read(&mut settings, &Arc::default(), &Arc::default());
         let converted = inbound.convert(&publish, &rename).expect("the topic is valid");
         assert_eq!(converted.map(|message| message.topic).as_deref(), Some("C/text/true/oven"));
+        let refused = inbound.convert(&Publish { topic: "oven\r", ..publish }, &rename);
+        assert!(refused.is_err_and(|reason| reason.contains("control character")));
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
-//! | `sender`, `session`, `pacer`, `outage`, `denials`, `malformed` | sending |
+//! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
 //! | `receiver`, `subscriber`, `crossings` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
 
@@ -16,7 +16,6 @@ mod denials;
 mod echoes;
 mod error;
 mod inbound;
-mod malformed;
 mod notices;
 mod outage;
 mod pacer;
@@ -99,9 +98,8 @@ impl MqttTarget {
             settings.flag("clientConfiguration.syncRetained", !broker.service().is_strict());
         // A message that the other broker has lost looks like one that was deleted there.
         let may_delete = settings.flag("clientConfiguration.syncDeletions", false);
-        let sync = syncs.then(|| {
-            Arc::new(RetainedSync::new(&broker, &topics, &converter, &sender, may_delete))
-        });
+        let sync =
+            syncs.then(|| Arc::new(RetainedSync::new(&topics, &converter, &sender, may_delete)));
         let notices = Arc::default();
         let outage = OutagePolicy::read(settings);
         let inbound = Inbound::read(settings, &topics, outage.local());

@@ -13,8 +13,6 @@ use tokio::time::Instant;
 
 use super::conversion::{Converter, Publication, local_retained};
 use super::error::BridgeError;
-use super::malformed;
-use super::remote::RemoteBroker;
 use super::replay::Replay;
 use super::sender::Sender;
 use super::topics::Topics;
@@ -49,7 +47,6 @@ pub(super) enum Absence {
 }
 
 pub(super) struct RetainedSync {
-    broker: Arc<RemoteBroker>,
     topics: Arc<Topics>,
     converter: Arc<Converter>,
     sender: Arc<Sender>,
@@ -60,14 +57,12 @@ pub(super) struct RetainedSync {
 
 impl RetainedSync {
     pub(super) fn new(
-        broker: &Arc<RemoteBroker>,
         topics: &Arc<Topics>,
         converter: &Arc<Converter>,
         sender: &Arc<Sender>,
         may_delete: bool,
     ) -> Self {
         Self {
-            broker: Arc::clone(broker),
             topics: Arc::clone(topics),
             converter: Arc::clone(converter),
             sender: Arc::clone(sender),
@@ -237,7 +232,7 @@ impl RetainedSync {
     /// Refuses a message that may end the connection, because each new connection would repeat it.
     fn prepare(&self, retained: &RetainedMessage) -> Result<Option<Publication>, String> {
         let publication = self.converter.outgoing_retained(&retained.message)?;
-        match publication.as_ref().and_then(|p| malformed::reason(p, self.broker.version())) {
+        match publication.as_ref().and_then(Publication::suspected_fault) {
             Some(reason) => Err(reason.into()),
             None => Ok(publication),
         }

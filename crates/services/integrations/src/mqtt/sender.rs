@@ -12,7 +12,6 @@ use tokio::sync::{Mutex, MutexGuard, Notify};
 use super::connection::Connection;
 use super::conversion::{Publication, Unsent};
 use super::error::BridgeError;
-use super::malformed;
 use super::pacer::Pacer;
 use super::reader::Reader;
 use super::remote::RemoteBroker;
@@ -176,8 +175,7 @@ impl LockedSender<'_> {
             true => BridgeError::NoConnack(Box::new(error)),
             false => error,
         })?;
-        let version = self.sender.broker.version();
-        if messages.iter().any(|message| malformed::reason(message, version).is_some()) {
+        if messages.iter().any(|message| message.suspected_fault().is_some()) {
             // Ping first: if the other broker closes the connection before any message is sent,
             // the possibly malformed message is not the cause and must not be rejected.
             session.connection().ping().await.map_err(|error| match error {
@@ -190,7 +188,7 @@ impl LockedSender<'_> {
         if result.as_ref().is_err_and(BridgeError::is_unexplained_close) {
             for (message, outcome) in messages.iter().zip(outcomes) {
                 if outcome.is_none()
-                    && let Some(reason) = malformed::reason(message, version)
+                    && let Some(reason) = message.suspected_fault()
                 {
                     return Err(BridgeError::ClosedByMessage(reason));
                 }

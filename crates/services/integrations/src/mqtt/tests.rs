@@ -449,7 +449,11 @@ async fn bridge_to_fake_broker(
             stream.set_nodelay(true).ok();
             let mut header = [0_u8; 2];
             while stream.read_exact(&mut header).await.is_ok() {
-                let mut body = vec![0_u8; usize::from(header[1])];
+                let mut len = usize::from(header[1] & 0x7f);
+                if header[1] > 0x7f {
+                    len += usize::from(stream.read_u8().await.unwrap_or_default()) << 7;
+                }
+                let mut body = vec![0_u8; len];
                 stream.read_exact(&mut body).await.ok();
                 let response: Vec<u8> = match header[0] {
                     // CONNECT and PINGREQ.
@@ -458,7 +462,10 @@ async fn bridge_to_fake_broker(
                     0xc0 => vec![0xd0, 0],
                     // PUBLISH at QoS 0 and 1.
                     0x30 if accepts(&body) => Vec::new(),
-                    0x32 if accepts(&body) => vec![0x40, 2, body[3], body[4]],
+                    0x32 if accepts(&body) => {
+                        let after_topic = &body[2 + usize::from(body[1])..];
+                        vec![0x40, 2, after_topic[0], after_topic[1]]
+                    }
                     _ => break,
                 };
                 stream.write_all(&response).await.ok();
@@ -518,7 +525,8 @@ async fn an_ambiguous_disconnect_does_not_reject_an_ordinary_message() {
     const NOTHING: &[u8] = &[];
     for (version, last_packet) in [(5, MALFORMED_PACKET), (5, PROTOCOL_ERROR), (4, NOTHING)] {
         let target = bridge_to_disconnecting_broker("bridge", version, last_packet).await;
-        let messages = [message("\n", b"!", 1), message("\t", b"2", 1), message("c", b"!", 1)];
+        let deep = "/".repeat(201);
+        let messages = [message(&deep, b"!", 1), message(&deep, b"2", 1), message("c", b"!", 1)];
         let error = target.deliver(&messages).await.expect_err("the broker disconnects");
         assert!(
             matches!(
@@ -548,7 +556,8 @@ async fn no_message_is_rejected_if_the_broker_closes_every_connection() {
     });
     let target = open("MQTT", &configuration, &TargetRestrictions::default());
     let target = target.expect("the settings are valid");
-    let error = target.deliver(&[message("\n", b"1", 1)]).await.expect_err("nothing is confirmed");
+    let suspect = message(&"/".repeat(201), b"1", 1);
+    let error = target.deliver(&[suspect]).await.expect_err("nothing is confirmed");
     assert_eq!(error.outcomes, [None]);
 }
 

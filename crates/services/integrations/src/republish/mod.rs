@@ -73,7 +73,7 @@ impl RepublishTarget {
         self.topic.check_tenant(&topic, tenant_created_ms, message)?;
         let added = content.added_properties().chain([(MARK, id)]);
         let properties = message.encode_properties(content.is_same_payload, added)?;
-        Ok(Some(content.into_message(topic, expiry_s, properties)))
+        content.into_message(topic, expiry_s, properties).map(Some)
     }
 
     fn count_loop(&self) {

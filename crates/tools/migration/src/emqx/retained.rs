@@ -1,7 +1,5 @@
 //! Reads retained messages.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use sluice_mqtt::{ClientId, QoS};
@@ -33,7 +31,7 @@ pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) {
         let has_expired = message.expires_at_s.is_some_and(|expires_at_s| expires_at_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {
-            import.retained.push(Arc::new(message));
+            import.add_retained(message);
         }
     }
 }
@@ -97,6 +95,18 @@ mod tests {
         archive.tables.insert(TABLE.into(), Vec::new());
         read(&archive, 0, &mut import);
         assert_eq!(import.notes.len(), 1);
+    }
+
+    #[test]
+    fn a_topic_with_a_control_character_is_reported() {
+        let row = r#"{emqx_retainer_message, [], {message, 1, 1, "c", [], [], "a\r", "5"}, 0}."#;
+        let rows = super::super::term::parse(row).expect("the term is valid");
+        let archive = Archive { tables: [(TABLE.to_owned(), rows)].into(), ..Archive::default() };
+        let mut import = Import::default();
+        read(&archive, 0, &mut import);
+        assert!(import.retained.is_empty());
+        let error = import.stops.concat();
+        assert!(error.contains(r#""a\r""#) && error.contains("control character"), "{error}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sluice_mqtt::disallowed::is_disallowed;
 use sluice_mqtt::{ClientId, QoS, RetainHandling, SubscriptionOptions, TopicFilter};
 
 use crate::{Import, ImportedSession};
@@ -61,7 +62,7 @@ pub(super) fn add_sessions(sessions: Vec<LiveSession>, now_s: u64, import: &mut 
             continue;
         }
         if client_id.is_empty()
-            || client_id.contains('\0')
+            || is_disallowed(&client_id)
             || client_id.starts_with("$integration/")
         {
             stops.add("Sluice refuses these client IDs", format!("{client_id:?}"));

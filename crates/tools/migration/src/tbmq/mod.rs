@@ -6,7 +6,6 @@ mod pages;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -70,7 +69,7 @@ fn read_all_but_credentials(
     let mut binary_topics = Vec::new();
     for message in pages::<RetainedMessage>(api, "/api/retained-msg", Some("topic"), import)? {
         match message.translate() {
-            Ok(message) => import.retained.push(Arc::new(message)),
+            Ok(message) => import.add_retained(message),
             Err(topic) => binary_topics.push(topic),
         }
     }
