@@ -603,11 +603,11 @@ listener:
     # [true or false, default false] Read the client address from `X-Forwarded-For`, or else
     # `X-Real-IP`, in requests from `listener.proxy_trusted_networks`.
     forwarded_enabled: "${LISTENER_WS_FORWARDED_ENABLED:false}"
-    # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
-    # which browsers send to identify the web page. Other origins are refused with 403. Clients
-    # without this header are not affected. If empty, all origins are allowed. A client on a web
-    # page that was not loaded from localhost counts as remote, so `allow_anonymous: loopback` does
-    # not admit it.
+    # [https://name, https://name:port, … or *, default empty] The web pages that may connect, as
+    # browsers name them in the `Origin` header. Other origins are refused with 403. Clients without
+    # this header are not affected. If empty, all pages may connect, but those that were not loaded
+    # from localhost need credentials, even with `allow_anonymous: true`. Such a page also counts as
+    # remote, so `loopback` never admits it.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WS_ANY_PATH:false}"
@@ -673,11 +673,11 @@ listener:
     # [true or false, default false] Read the client address from `X-Forwarded-For`, or else
     # `X-Real-IP`, in requests from `listener.proxy_trusted_networks`.
     forwarded_enabled: "${LISTENER_WSS_FORWARDED_ENABLED:false}"
-    # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
-    # which browsers send to identify the web page. Other origins are refused with 403. Clients
-    # without this header are not affected. If empty, all origins are allowed. A client on a web
-    # page that was not loaded from localhost counts as remote, so `allow_anonymous: loopback` does
-    # not admit it.
+    # [https://name, https://name:port, … or *, default empty] The web pages that may connect, as
+    # browsers name them in the `Origin` header. Other origins are refused with 403. Clients without
+    # this header are not affected. If empty, all pages may connect, but those that were not loaded
+    # from localhost need credentials, even with `allow_anonymous: true`. Such a page also counts as
+    # remote, so `loopback` never admits it.
     allowed_origins: "${LISTENER_WSS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WSS_ANY_PATH:false}"
@@ -1045,8 +1045,8 @@ mqtt:
 security:
   # [loopback, true or false, default loopback] Whether clients can connect without credentials.
   # `loopback`: only clients on the same machine, and only if no authentication provider is enabled.
-  # `true`: all clients. Wrong credentials are still refused, but only if a provider is enabled.
-  # `false`: none.
+  # `true`: all clients, except web pages of other machines that `allowed_origins` does not list.
+  # Wrong credentials are still refused, but only if a provider is enabled. `false`: none.
   allow-anonymous: "${SECURITY_ALLOW_ANONYMOUS:loopback}"
   # [text, default empty] Optional YAML file with credentials, which Sluice applies at each start and
   # reload. All nodes of a cluster need the same file.

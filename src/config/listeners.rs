@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use sluice_limits::{KB, RateWindows};
 use sluice_listener::{
-    ClientAuth, ConnectionRateConfig, ListenerConfig, Networks, Secret, TcpListenerConfig,
-    TlsConfig, TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig, WsConfig,
+    ANY_ORIGIN, ClientAuth, ConnectionRateConfig, ListenerConfig, Networks, Secret,
+    TcpListenerConfig, TlsConfig, TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig,
+    WsConfig,
 };
 use sluice_settings::{Reader, items};
 use sluice_telemetry::{ListenerId, ListenerKind};
@@ -201,8 +202,9 @@ fn websocket(r: &mut Reader<'_>, key: &dyn Fn(&str) -> String, is_enabled: bool)
         r.report_error(&[&key("netty.sub_protocols")], "expected mqtt, mqttv3.1 or both");
     }
     let allowed_origins =
-        r.read(&key("allowed_origins"), "https://name, https://name:port, …", |text| {
-            items(text).map(|origin| is_origin(origin).then(|| origin.to_owned())).collect()
+        r.read(&key("allowed_origins"), "https://name, https://name:port, … or *", |text| {
+            let is_valid = |origin| origin == ANY_ORIGIN || is_origin(origin);
+            items(text).map(|origin| is_valid(origin).then(|| origin.to_owned())).collect()
         });
     WsConfig {
         sub_protocols: sub_protocols.into_iter().map(str::to_owned).collect(),

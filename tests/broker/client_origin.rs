@@ -207,6 +207,31 @@ fn web_pages_of_other_hosts_need_credentials() {
     }
 }
 
+/// Allowing anonymous clients opens the broker to a network, not to every page that a browser in that
+/// network visits.
+#[test]
+fn foreign_pages_are_not_anonymous_clients_unless_they_are_listed() {
+    let page = "Origin: https://example.com";
+    // The request has `Host: h`.
+    let (paho, rebound_page) = ("Origin: http://h", "Origin: http://h\r\nUser-Agent: Mozilla/5.0");
+    let unlisted =
+        [(page, 0x87), (rebound_page, 0x87), (paho, 0), ("Origin: http://localhost:3000", 0)];
+    for (start, origins, cases) in [
+        (Start::new(), "", &unlisted[..]),
+        (operator::setup_basic(), "", &unlisted),
+        (Start::new(), "https://example.com", &[(page, 0)]),
+        (Start::new(), "*", &[(page, 0)]),
+    ] {
+        let start = start.env("SECURITY_ALLOW_ANONYMOUS", true).allow_log("anonymous access");
+        let listeners = Listeners::start(start.env("LISTENER_WS_ALLOWED_ORIGINS", origins));
+        for (header, expected) in cases {
+            let mut stream = listeners.socket(Transport::Ws);
+            assert_eq!(upgrade(&mut stream, header), "101", "{header}");
+            assert_eq!(connack(&mut stream, &Connect::v5("c")), *expected, "{origins}: {header}");
+        }
+    }
+}
+
 /// By default, only local clients may connect anonymously. A proxy can pass on headers that the
 /// client has forged, so a client behind a proxy never counts as local, whatever its headers say.
 #[test]

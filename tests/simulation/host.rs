@@ -121,6 +121,7 @@ impl Host {
                     address: None,
                     local_port: None,
                     may_be_remote: false,
+                    is_foreign_page: false,
                     tls: None,
                 };
                 let connect_by = Instant::now() + Duration::from_secs(10);

@@ -80,6 +80,9 @@ pub struct UnixListenerConfig {
     pub proxy: bool,
 }
 
+/// An entry of [`WsConfig::allowed_origins`] that matches every origin.
+pub const ANY_ORIGIN: &str = "*";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WsConfig {
     /// Supported subprotocols, in order of preference.
@@ -87,7 +90,7 @@ pub struct WsConfig {
     /// Whether to use the headers X-Forwarded-For and X-Real-IP from trusted networks.
     pub forwarded: bool,
     /// Origins of web pages that may connect, for example `https://example.com`. An empty list
-    /// allows all origins.
+    /// allows all origins, but only with credentials unless the page is from the client's machine.
     pub allowed_origins: Vec<String>,
     /// Accept upgrade requests for every path, not only for `/mqtt`.
     pub any_path: bool,

@@ -52,8 +52,8 @@ mod ws;
 
 pub use accept::{BindError, ListenerState, Listeners};
 pub use config::{
-    ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
-    UnixListenerConfig, WsConfig,
+    ANY_ORIGIN, ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity,
+    TlsVersion, UnixListenerConfig, WsConfig,
 };
 pub use drain::poll_drain;
 pub use http_stream::http_stream;

@@ -166,7 +166,14 @@ impl PendingConnection {
     ) -> Box<Self> {
         let address = address.map(canonical);
         let listener = context.id.clone();
-        let peer = PeerInfo { listener, local_port, address, may_be_remote: false, tls: None };
+        let peer = PeerInfo {
+            listener,
+            local_port,
+            address,
+            may_be_remote: false,
+            is_foreign_page: false,
+            tls: None,
+        };
         tracing::trace!(step = 1, %peer, "accepted");
         let connect_by = Instant::now() + context.connect_timeout;
         Box::new(Self { context: Arc::clone(context), peer, connect_by, handshake_permit })
@@ -344,10 +351,10 @@ async fn accept_ws<S: AsyncRead + AsyncWrite + Unpin>(
     let max_packet_bytes = context.max_packet_bytes.get();
     let accepted =
         Ws::accept(stream, config, &context.trusted, peer.address, max_packet_bytes).await;
-    let (ws, address, may_be_remote) =
-        accepted.map_err(|error| Rejected::new(RejectReason::WebSocket, error))?;
-    peer.address = address;
-    peer.may_be_remote |= may_be_remote;
+    let (ws, upgraded) = accepted.map_err(|error| Rejected::new(RejectReason::WebSocket, error))?;
+    peer.address = upgraded.address;
+    peer.may_be_remote |= upgraded.may_be_remote;
+    peer.is_foreign_page = upgraded.is_foreign_page;
     Ok(ws)
 }
 

@@ -67,17 +67,15 @@ pub(crate) struct Ws<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
-    /// Answers the upgrade request. Returns the stream, the client's address, and
-    /// [`Upgraded::may_be_remote`].
+    /// Answers the upgrade request. Returns the stream, and what the request says about the client.
     pub(crate) async fn accept(
         mut io: S,
         config: &WsConfig,
         trusted: &Networks,
         socket_address: Option<SocketAddr>,
         max_packet_bytes: usize,
-    ) -> io::Result<(Self, Option<SocketAddr>, bool)> {
-        let upgraded = upgrade::upgrade(&mut io, config, trusted, socket_address).await?;
-        let Upgraded { address, may_be_remote, early } = upgraded;
+    ) -> io::Result<(Self, Upgraded)> {
+        let (upgraded, early) = upgrade::upgrade(&mut io, config, trusted, socket_address).await?;
         let max_payload_bytes = WS_FRAME_BYTES.max(max_packet_bytes) as u64;
         let ws = Self {
             io,
@@ -90,7 +88,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             close_is_queued: false,
             writer_waits: false,
         };
-        Ok((ws, address, may_be_remote))
+        Ok((ws, upgraded))
     }
 
     /// Reads undecoded bytes: first from `early`, then from the socket.

@@ -10,7 +10,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use sluice_limits::KB;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::WsConfig;
+use crate::config::{ANY_ORIGIN, WsConfig};
 use crate::networks::Networks;
 
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
@@ -72,28 +72,31 @@ struct UpgradeRequest {
     /// Whether a browser has sent the request on behalf of a web page that it loaded from another
     /// machine.
     is_from_remote_page: bool,
+    is_foreign_page: bool,
 }
 
 /// The result of a successful upgrade.
 #[derive(Debug)]
-pub(super) struct Upgraded {
+pub(crate) struct Upgraded {
     /// The client's address: from a trusted proxy, or otherwise from the socket.
-    pub(super) address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     /// Whether the client may be remote even though `address` is local. This is the case if a web
     /// page from another machine has opened the connection, or if a proxy has forwarded it. Even a
     /// trusted proxy may pass on a loopback address that the client has forged.
-    pub(super) may_be_remote: bool,
-    /// Bytes after the end of the request that were read together with it.
-    pub(super) early: Vec<u8>,
+    pub(crate) may_be_remote: bool,
+    /// Whether a web page from another machine has opened the connection, and
+    /// [`WsConfig::allowed_origins`] does not list it.
+    pub(crate) is_foreign_page: bool,
 }
 
-/// Reads the upgrade request and answers it.
+/// Reads the upgrade request and answers it. Also returns the bytes after the end of the request
+/// that were read together with it.
 pub(super) async fn upgrade(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     config: &WsConfig,
     trusted: &Networks,
     socket_address: Option<SocketAddr>,
-) -> io::Result<Upgraded> {
+) -> io::Result<(Upgraded, Vec<u8>)> {
     let (head, early) = match read_head(io).await? {
         Some(read) => read,
         None => return refuse(io, TOO_LARGE).await,
@@ -103,8 +106,7 @@ pub(super) async fn upgrade(
         Err(response) => return refuse(io, response).await,
     };
     drop(head);
-    let UpgradeRequest { protocol, accept, forwarded_for, is_forwarded, is_from_remote_page } =
-        request;
+    let UpgradeRequest { protocol, accept, forwarded_for, .. } = &request;
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
@@ -113,13 +115,14 @@ pub(super) async fn upgrade(
     io.flush().await?;
     let is_trusted_proxy =
         config.forwarded && socket_address.is_some_and(|peer| trusted.contains(peer.ip()));
-    let client = if is_trusted_proxy { client_address(&forwarded_for, trusted) } else { None };
-    Ok(Upgraded {
+    let client = if is_trusted_proxy { client_address(forwarded_for, trusted) } else { None };
+    let upgraded = Upgraded {
         // The client's port is unknown behind an HTTP proxy.
         address: client.map_or(socket_address, |ip| Some((ip, 0).into())),
-        may_be_remote: is_from_remote_page || is_forwarded,
-        early,
-    })
+        may_be_remote: request.is_from_remote_page || request.is_forwarded,
+        is_foreign_page: request.is_foreign_page,
+    };
+    Ok((upgraded, early))
 }
 
 /// Returns the head of the request and the bytes after it, or `None` if the head is too large.
@@ -204,14 +207,18 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
     let protocol = protocol.ok_or_else(|| no_subprotocol(&config.sub_protocols))?.clone();
     // Browsers always send this header, and web pages cannot change it.
     let origin = values("Origin").next();
-    let is_allowed = |origin: &str| {
-        let allowed = &config.allowed_origins;
-        allowed.is_empty()
-            || allowed.iter().any(|allowed_origin| allowed_origin.eq_ignore_ascii_case(origin))
-    };
-    if !origin.is_none_or(is_allowed) {
+    let is_listed = origin.is_some_and(|origin| {
+        config.allowed_origins.iter().any(|it| it == ANY_ORIGIN || it.eq_ignore_ascii_case(origin))
+    });
+    if origin.is_some() && !config.allowed_origins.is_empty() && !is_listed {
         return Err(ORIGIN_NOT_ALLOWED);
     }
+    let is_from_remote_page = !origin.is_none_or(is_local);
+    // Paho for Python and C sends the broker's own address as its origin. A page can do the same by
+    // DNS rebinding, but cannot keep its browser from sending `User-Agent`.
+    let authority = origin.and_then(|origin| Some(origin.split_once("://")?.1));
+    let is_library = authority.is_some_and(|authority| values("Host").next() == Some(authority))
+        && values("User-Agent").next().is_none();
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_GUID}").as_bytes());
     let mut forwarded_for: Vec<String> = items("X-Forwarded-For").map(str::to_owned).collect();
     if forwarded_for.is_empty() {
@@ -222,7 +229,8 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
         accept: BASE64.encode(hash),
         is_forwarded: !forwarded_for.is_empty() || values("Forwarded").next().is_some(),
         forwarded_for,
-        is_from_remote_page: !origin.is_none_or(is_local),
+        is_from_remote_page,
+        is_foreign_page: is_from_remote_page && !is_listed && !is_library,
     })
 }
 
@@ -420,7 +428,7 @@ mod tests {
     }
 
     /// Sends `bytes` from `client_address`, and returns the result and the response.
-    async fn run(bytes: &[u8], client_address: &str) -> (io::Result<Upgraded>, String) {
+    async fn run(bytes: &[u8], client_address: &str) -> (io::Result<(Upgraded, Vec<u8>)>, String) {
         let (mut client, mut server) = tokio::io::duplex(2 * UPGRADE_HEAD_BYTES);
         client.write_all(bytes).await.unwrap();
         let trusted = Networks::parse("10.0.0.0/8").unwrap();
@@ -439,13 +447,13 @@ mod tests {
         let request = [lines.join("\r\n"), "X-Real-IP: 203.0.113.5\r\n\r\nearly".into()];
         let request = request.join("\r\n");
         let (upgraded, response) = run(request.as_bytes(), "10.0.0.1:1").await;
-        let Upgraded { address, early, .. } = upgraded.unwrap();
+        let (Upgraded { address, .. }, early) = upgraded.unwrap();
         assert_eq!(address, Some("203.0.113.5:0".parse().unwrap()));
         assert_eq!(early, b"early");
         assert!(response.starts_with("HTTP/1.1 101 "), "{response}");
         assert!(response.contains("\r\nSec-WebSocket-Protocol: mqtt\r\n"), "{response}");
         let (upgraded, _) = run(request.as_bytes(), "192.0.2.1:1").await;
-        assert_eq!(upgraded.unwrap().address, Some("192.0.2.1:1".parse().unwrap()));
+        assert_eq!(upgraded.unwrap().0.address, Some("192.0.2.1:1".parse().unwrap()));
     }
 
     /// PAR-5: an oversized request gets status 431. A client that does not speak HTTP gets no

@@ -30,6 +30,8 @@ pub struct PeerIdentity {
     /// The client may be on another host although `address` is local, for example if it is a web
     /// page loaded from another site, or if a proxy may have hidden its real address.
     pub may_be_remote: bool,
+    /// The client is a web page from another machine, which `allowed_origins` does not list.
+    pub is_foreign_page: bool,
     /// Whether the connection is encrypted.
     pub secure: bool,
     /// `None`: there is no verified client certificate.

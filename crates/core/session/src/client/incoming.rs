@@ -34,6 +34,8 @@ pub struct PeerInfo {
     /// has opened the connection in a local browser, an HTTP proxy has forwarded it, or its PROXY
     /// header came from another machine.
     pub may_be_remote: bool,
+    /// The client is a web page from another machine, which `allowed_origins` does not list.
+    pub is_foreign_page: bool,
     /// `None` if the connection is not encrypted.
     pub tls: Option<Arc<TlsPeer>>,
 }

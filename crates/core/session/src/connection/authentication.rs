@@ -88,6 +88,7 @@ pub(super) fn peer_identity(peer: &PeerInfo) -> PeerIdentity {
         listener: peer.listener.clone(),
         address: peer.address.map(|address| address.ip()),
         may_be_remote: peer.may_be_remote,
+        is_foreign_page: peer.is_foreign_page,
         secure: peer.tls.is_some(),
         certificate: certificate.map(Arc::new),
         server_name: peer.tls.as_ref().and_then(|tls| tls.server_name.clone()),

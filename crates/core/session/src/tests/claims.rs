@@ -242,6 +242,7 @@ async fn a_panic_during_the_handshake_ends_the_session() {
         address: None,
         local_port: None,
         may_be_remote: false,
+        is_foreign_page: false,
         tls: None,
     };
     let incoming = IncomingConnection::new(peer, 1 << 20, Instant::now() + QUIET_PERIOD);

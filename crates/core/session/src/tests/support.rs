@@ -107,6 +107,7 @@ impl Node {
             address: None,
             local_port: None,
             may_be_remote: false,
+            is_foreign_page: false,
             tls: None,
         };
         let connect_by = tokio::time::Instant::now() + Duration::from_secs(10);

@@ -310,6 +310,7 @@ async fn a_panic_of_the_session_task_publishes_the_will_and_ends_the_session() {
         address: None,
         local_port: None,
         may_be_remote: false,
+        is_foreign_page: false,
         tls: None,
     };
     let incoming = IncomingConnection::new(peer, 1 << 20, tokio::time::Instant::now() + GRACE);
