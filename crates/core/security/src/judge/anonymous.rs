@@ -48,6 +48,10 @@ impl Judge {
         listener: &ListenerAccess,
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Verdict, AuthError> {
+        if attempt.peer.is_foreign_page {
+            let detail = "a web page that allowed_origins does not list needs credentials";
+            return Err(AuthError::denied(detail));
+        }
         let missing = |name| {
             AuthError::denied(format!(
                 "the credential {name:?} for anonymous clients does not exist"

@@ -47,6 +47,7 @@ pub(super) struct StoredLogin {
     has_username: bool,
     has_password: bool,
     may_be_remote: bool,
+    is_foreign_page: bool,
     server_name: Option<Box<str>>,
     scram: Option<Box<ScramLogin>>,
     certificate: Option<StoredCertificate>,
@@ -81,6 +82,7 @@ impl Sender {
             has_username: sent.is_some(),
             has_password: *has_password,
             may_be_remote: peer.may_be_remote,
+            is_foreign_page: peer.is_foreign_page,
             server_name: peer.server_name.clone(),
             scram: scram.clone(),
             certificate,
@@ -133,6 +135,7 @@ impl Sender {
             listener: ListenerId::new(&login.listener, ListenerKind::default()),
             address: self.address,
             may_be_remote: login.may_be_remote,
+            is_foreign_page: login.is_foreign_page,
             certificate: certificate.map(Arc::new),
             server_name: login.server_name,
             ..PeerIdentity::default()
