@@ -332,9 +332,13 @@ fn logins_are_never_stored_in_the_working_directory() {
     }
 }
 
-/// Runs `sluice ctl login` in a terminal, and types `input` when it asks for the password. Returns
-/// the result, and what the terminal has shown.
 fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
+    run_at_terminal(ctl, &["login"], input)
+}
+
+/// Runs a command in a terminal, and types `input` when it asks for the password. Returns the result,
+/// and what the terminal has shown.
+fn run_at_terminal(ctl: &Ctl, arguments: &[&str], input: &str) -> (Output, String) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY;
     let master = openpt(flags).unwrap();
     unlockpt(&master).unwrap();
@@ -344,7 +348,8 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     let child = Command::new("env")
         .args(["-i", "--default-signal=INT"])
         .arg(format!("XDG_CONFIG_HOME={}", ctl.folder.path().display()))
-        .args([env!("CARGO_BIN_EXE_sluice"), "ctl", "login", "--url", &ctl.url])
+        .args([env!("CARGO_BIN_EXE_sluice"), "ctl", "--url", &ctl.url])
+        .args(arguments)
         .stdout(Stdio::piped())
         .stdin(terminal.try_clone().unwrap())
         .stderr(terminal.try_clone().unwrap())
@@ -383,6 +388,20 @@ fn ctl_asks_for_passwords_without_showing_them() {
     assert!(!shown.contains("begun"), "{shown}");
     let (output, shown) = log_in_at_terminal(&ctl, "\u{4}");
     assert!(output.status.code() == Some(1) && shown.contains("no password"), "{shown}");
+}
+
+#[test]
+fn a_command_in_a_terminal_needs_no_stored_login() {
+    let broker = operator::setup().allow_log("login").start();
+    let ctl = Ctl::new(&broker);
+    let create = ["credentials", "create", "pump", "--username", "pump", "--password", "p"];
+    let (output, shown) = run_at_terminal(&ctl, &create, "wrong\n");
+    assert_eq!(output.status.code(), Some(4), "{shown}");
+    let (output, shown) = run_at_terminal(&ctl, &create, &format!("{PASSWORD}\n"));
+    assert!(output.status.success() && shown.starts_with("Password for admin"), "{shown}");
+    ctl.fails(&["credentials", "list", "--url", &ctl.url], 4, "not logged in");
+    ctl.log_in();
+    assert!(ctl.run(&["credentials", "list"]).contains("pump"));
 }
 
 #[test]

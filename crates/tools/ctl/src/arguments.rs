@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::access::AccessArgs;
-use super::client::{ConnectionArgs, GLOBAL};
+use super::client::{ConnectionArgs, DEFAULT_USERNAME, GLOBAL};
 use super::delayed::DelayedCommand;
 use super::explain::ExplainArgs;
 use super::folder::FolderCommand;
@@ -141,7 +141,7 @@ pub(crate) struct LoginArgs {
     #[arg(long, conflicts_with = "username")]
     pub(crate) sso: bool,
     /// User name of an administrator or a viewer.
-    #[arg(long, short, default_value = "admin")]
+    #[arg(long, short, default_value = DEFAULT_USERNAME)]
     pub(crate) username: String,
     /// If omitted, the password is prompted for or read from standard input.
     #[arg(long, env = "SLUICE_PASSWORD", hide_env_values = true)]

@@ -1,5 +1,6 @@
 //! Sends requests to the REST API. If the token has expired, gets a new one.
 
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +12,10 @@ use ureq::{Agent, Body};
 
 use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
 use super::error::CtlError;
+use super::password::read_password;
 
 const DEFAULT_URL: &str = "http://localhost:8083";
+pub(crate) const DEFAULT_USERNAME: &str = "admin";
 const LOGIN_PATH: &str = "/api/auth/login";
 const OIDC_LOGIN_PATH: &str = "/api/auth/oidc/finish";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,6 +85,15 @@ impl Client {
         let body =
             json!({ "username": username, "password": password, "rotateRefreshToken": true });
         self.fetch_and_store_tokens(LOGIN_PATH, &body)
+    }
+
+    /// Logs in without storing the tokens, which a container could not do.
+    fn log_in_for_this_command(&mut self) -> Result<(), CtlError> {
+        let password =
+            read_password(&format!("Password for {DEFAULT_USERNAME} at {}", self.url()))?;
+        let body = json!({ "username": DEFAULT_USERNAME, "password": password });
+        self.context.token = self.fetch_tokens(LOGIN_PATH, &body)?.token;
+        Ok(())
     }
 
     pub(crate) fn finish_oidc_login(&mut self, body: &Value) -> Result<(), CtlError> {
@@ -166,8 +178,8 @@ impl Client {
         self.request(&Method::GET, &with_query(path, query), None)
     }
 
-    /// Sends a request. If the broker refuses it with 401 or 403, the token may have expired, so
-    /// the client gets a new token and tries once more.
+    /// Sends a request. If the broker refuses it with 401 or 403, the token may have expired or
+    /// be missing, so the client gets a new token and tries once more.
     fn request(
         &mut self,
         method: &Method,
@@ -175,12 +187,16 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Response<Body>, CtlError> {
         let response = self.send(method, path, body);
-        if !matches!(response, Err(CtlError::NotAllowed(_)))
-            || self.context.refresh_token.is_empty()
-        {
+        if !matches!(response, Err(CtlError::NotAllowed(_))) {
             return response;
         }
-        self.renew_login()?;
+        if !self.context.refresh_token.is_empty() {
+            self.renew_login()?;
+        } else if self.context.token.is_empty() && is_interactive() {
+            self.log_in_for_this_command()?;
+        } else {
+            return response;
+        }
         self.send(method, path, body)
     }
 
@@ -234,6 +250,11 @@ impl Client {
             _ => CtlError::Other(message),
         })
     }
+}
+
+/// Whether somebody would see a prompt, and could answer it.
+fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 fn not_logged_in(url: &str) -> CtlError {
