@@ -39,6 +39,10 @@ server:
   # [sluice or tbmq, default sluice] Whose behaviour the REST API has where Sluice and TBMQ differ,
   # for example in the default payload encoding. docs/reference.md lists the differences.
   api-dialect: "${REST_API_DIALECT:sluice}"
+  # [none, proxy-protocol or x-forwarded-for, default none] The header in which the proxies of
+  # `listener.proxy_trusted_networks` report a client's address, for the limit on failed logins and
+  # for the audit log. They must set it on every connection or request that they pass on.
+  client-address-header: "${HTTP_CLIENT_ADDRESS_HEADER:none}"
   ssl:
     # [true or false, default false] Accept HTTPS, and refuse plain HTTP.
     enabled: "${SSL_ENABLED:false}"
@@ -410,9 +414,9 @@ listener:
   # each connection. Connections without a header, or from outside `proxy_trusted_networks`, are
   # closed. Each listener can override this.
   proxy_enabled: "${MQTT_PROXY_PROTOCOL_ENABLED:false}"
-  # [networks, default 127.0.0.0/8,::1,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7] Networks of
-  # the load balancers and HTTP proxies that are trusted to report client addresses.
-  proxy_trusted_networks: "${MQTT_PROXY_TRUSTED_NETWORKS:127.0.0.0/8,::1,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7}"
+  # [networks, default 127.0.0.0/8,::1] Addresses or networks of your load balancers and HTTP proxies.
+  # Each of these hosts can claim any client address.
+  proxy_trusted_networks: "${MQTT_PROXY_TRUSTED_NETWORKS:127.0.0.0/8,::1}"
   # [ms, 50 to 86400000, default 10000] How often Sluice checks whether certificates, keys or
   # revocation lists have changed. Connections stay open, unless their client certificate is
   # revoked or no longer trusted.

@@ -10,6 +10,7 @@ use sluice_integrations::TargetRestrictions;
 use sluice_limits::{
     DEFAULT_DELAYED_BYTES, DEFAULT_DELAYED_TOTAL_BYTES, DEFAULT_INBOUND_BUDGET_BYTES, DataLimit, KB,
 };
+use sluice_listener::ListenerConfig;
 use sluice_session::{self as session, TotalRate};
 use sluice_settings::Reader;
 use sluice_telemetry::LogFormat;
@@ -34,16 +35,17 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let own_kafka_topics = super::kafka::topic_names(&storage.kafka);
     let log_volume_bytes =
         storage.embedded.volume_bytes.filter(|_| storage.engine == EngineKind::Embedded);
+    let (service, listener) = (service(r, memory_bytes), listeners::read(r));
     let config = Config {
-        service: service(r, memory_bytes),
-        listener: listeners::read(r),
+        service,
+        admin: admin(r, &listener),
+        listener,
         security: security::read(r, memory_bytes),
         accounts: security::accounts(r),
         session: session(r, memory_bytes, log_volume_bytes),
         routing: routing(r, memory_bytes, log_volume_bytes),
         delivery: delivery(r, memory_bytes),
         storage,
-        admin: admin(r),
         telemetry: telemetry(r),
         history: history(r, memory_bytes),
         message_history: super::message_history::read(r, log_volume_bytes),
@@ -303,7 +305,7 @@ fn watermark_bytes(r: &mut Reader<'_>, key: &str) -> usize {
     kb.min(MAX_BUDGET_BYTES / KB) * KB
 }
 
-fn admin(r: &mut Reader<'_>) -> admin::Config {
+fn admin(r: &mut Reader<'_>, listener: &ListenerConfig) -> admin::Config {
     let include = "management.endpoints.web.exposure.include";
     let exposed = r.names(include, &["health", "info", "prometheus"]);
     // Health checks need no login, so `when-authorized` never shows the details.
@@ -312,6 +314,10 @@ fn admin(r: &mut Reader<'_>) -> admin::Config {
         tls: listeners::https(r),
         bind: r.socket("server.address", "server.port"),
         dialect: r.choice("server.api-dialect", &admin::Dialect::CHOICES),
+        proxies: admin::Proxies {
+            trusted: listener.trusted.clone(),
+            header: r.choice("server.client-address-header", &admin::AddressHeader::CHOICES),
+        },
         health: exposed.contains(&"health"),
         info: exposed.contains(&"info"),
         prometheus: exposed.contains(&"prometheus"),

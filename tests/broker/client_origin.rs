@@ -42,7 +42,7 @@ fn connect_code(
 }
 
 /// Requests a WebSocket with this additional header, and returns the HTTP status.
-fn upgrade(stream: &mut TcpStream, header: &str) -> String {
+pub(crate) fn upgrade(stream: &mut TcpStream, header: &str) -> String {
     let request = format!(
         "GET /mqtt HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
@@ -57,7 +57,7 @@ fn upgrade(stream: &mut TcpStream, header: &str) -> String {
 }
 
 /// Sends CONNECT over an upgraded connection, and returns the code in CONNACK.
-fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
+pub(crate) fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
     let connect = connect.bytes();
     let mut frame = vec![0x82, 0x80 | connect.len() as u8, 0, 0, 0, 0];
     frame.extend(connect);
@@ -131,6 +131,7 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
 fn the_address_from_x_forwarded_for_is_used_everywhere() {
     let start = operator::setup_basic()
         .env("LISTENER_WS_FORWARDED_ENABLED", true)
+        .env("MQTT_PROXY_TRUSTED_NETWORKS", "127.0.0.1,10.0.0.0/8")
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1)
         .allow_log("connection limit reached");
@@ -174,6 +175,63 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     assert_eq!(connect(&mut stream, "local"), 0);
     let session = operator.get("/api/client-session?clientId=local").ok();
     assert_eq!(session["clientIpAdr"], "127.0.0.1");
+}
+
+/// A host that sends the header through a proxy looks the same as one that sends it itself.
+#[test]
+fn a_private_address_is_not_a_trusted_proxy_by_default() {
+    let listeners =
+        Listeners::start(operator::setup_basic().env("LISTENER_WS_FORWARDED_ENABLED", true));
+    let operator = Operator::login(&listeners.broker);
+    operator.credential("u", &json!({ "userName": "u", "password": "p" }));
+    for host in ["10.1.2.3", "172.16.2.3", "192.168.2.3"] {
+        let mut stream = listeners.socket(Transport::Ws);
+        assert_eq!(upgrade(&mut stream, &format!("X-Forwarded-For: {REMOTE}, {host}")), "101");
+        assert_eq!(connack(&mut stream, &Connect::v5(host).user("u").password("p")), 0);
+        let session = operator.get(&format!("/api/client-session?clientId={host}")).ok();
+        assert_eq!(session["clientIpAdr"], host);
+    }
+}
+
+/// Logs in as `admin` with both kinds of header, and returns the status.
+pub(crate) fn log_in_from(broker: &Broker, [proxied, forwarded]: [&str; 2], password: &str) -> u16 {
+    let body = json!({ "username": "admin", "password": password }).to_string();
+    let mut stream = TcpStream::connect(broker.http_address()).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let request = format!(
+        "PROXY TCP4 {proxied} 10.0.0.1 50000 8083\r\nPOST /api/auth/login HTTP/1.1\r\nHost: h\r\n\
+         X-Forwarded-For: {forwarded}\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut line = [0; 12];
+    stream.read_exact(&mut line).unwrap();
+    String::from_utf8_lossy(&line[9..]).parse().unwrap()
+}
+
+/// Only the configured header of a trusted proxy counts, or a forged one would lift the limit.
+#[test]
+fn wrong_passwords_behind_a_proxy_lock_out_only_their_sender() {
+    const OTHER: &str = "192.0.2.78";
+    for (header, trusted, expected) in [
+        ("proxy-protocol", "127.0.0.1", [200, 429]),
+        ("x-forwarded-for", "127.0.0.1", [429, 200]),
+        ("none", "127.0.0.1", [429, 429]),
+        ("proxy-protocol", "127.0.0.2", [429, 429]),
+        ("x-forwarded-for", "127.0.0.2", [429, 429]),
+    ] {
+        let start = operator::setup().env("HTTP_CLIENT_ADDRESS_HEADER", header);
+        let broker = start.env("MQTT_PROXY_TRUSTED_NETWORKS", trusted).allow_log("login").start();
+        // Waits until the REST API is ready.
+        Operator::login(&broker);
+        for _ in 0..10 {
+            assert_eq!(log_in_from(&broker, [REMOTE; 2], "wrong"), 401);
+        }
+        let log_in = |addresses| log_in_from(&broker, addresses, operator::PASSWORD);
+        assert_eq!(log_in([REMOTE; 2]), 429);
+        assert_eq!([[OTHER, REMOTE], [REMOTE, OTHER]].map(log_in), expected, "{header} {trusted}");
+    }
 }
 
 /// Any web page can connect to a broker on the user's own machine. So pages from other hosts do not

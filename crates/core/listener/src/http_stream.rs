@@ -1,7 +1,9 @@
 //! The transport of the admin HTTP server: an optional PROXY header, and optionally TLS.
 
 use std::io::{self, Cursor, IoSlice};
+use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use sluice_storage::BoxFuture;
@@ -15,12 +17,20 @@ use crate::transport::Transport;
 /// Returns the stream of HTTP bytes. Its first read or write performs the handshakes, so they do
 /// not block the accept loop, and the HTTP server's timeouts apply to them.
 ///
-/// A load balancer that sends PROXY headers to the MQTT port may also send them with its health
-/// checks. The address in the header is ignored, so its sender need not be trusted.
-pub fn http_stream(stream: TcpStream, tls: Option<TlsServer>) -> Box<dyn Transport> {
+/// Anybody may send a PROXY header, because some load balancers add one to their health checks. Its
+/// address is put into `proxied`, and the caller decides whether to trust it.
+pub fn http_stream(
+    stream: TcpStream,
+    tls: Option<TlsServer>,
+    proxied: Arc<OnceLock<IpAddr>>,
+) -> Box<dyn Transport> {
     Box::new(LazyStream::Opening(Box::pin(async move {
         let (mut read, write) = stream.into_split();
-        let start = Cursor::new(proxy::skip_optional(&mut read).await?);
+        let (address, start) = proxy::read_optional(&mut read).await?;
+        if let Some(address) = address {
+            proxied.get_or_init(|| address.ip().to_canonical());
+        }
+        let start = Cursor::new(start);
         let stream: Box<dyn Transport> = Box::new(tokio::io::join(start.chain(read), write));
         match tls {
             Some(tls) => tls.accept(stream).await,

@@ -1,6 +1,6 @@
 //! Lists of IP networks, such as `10.0.0.0/8, ::1, 192.0.2.7`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// A list of networks, each as its address and its prefix length in bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +28,30 @@ impl Networks {
             (IpAddr::V4(_) | IpAddr::V6(_), _) => false,
         })
     }
+
+    /// Searches the entries of `X-Forwarded-For` from the end, and returns the first address that is
+    /// not a proxy in these networks. The client may have forged any addresses further left. If the
+    /// search first reaches the start or an invalid address, returns the last proxy that it passed.
+    pub fn forwarded_client<'a>(
+        &self,
+        forwarded_for: impl DoubleEndedIterator<Item = &'a str>,
+    ) -> Option<IpAddr> {
+        let mut client = None;
+        for ip in forwarded_for.rev().map_while(parse_ip) {
+            client = Some(ip);
+            if !self.contains(ip) {
+                break;
+            }
+        }
+        client
+    }
+}
+
+/// Parses an address with or without a port, such as `192.0.2.7:80` or `[2001:db8::7]:80`.
+pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
+    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let ip = bare.parse().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
+    ip.ok().map(|ip| ip.to_canonical())
 }
 
 /// A mask for the first `bits` of an address with `width` bits.
@@ -68,6 +92,21 @@ mod tests {
         assert!(any_address.contains("203.0.113.9".parse().unwrap()));
         assert!(any_address.contains("2001:db8::1".parse().unwrap()));
         assert!(!Networks::parse("").unwrap().contains("127.0.0.1".parse().unwrap()));
+    }
+
+    #[test]
+    fn the_client_is_the_last_address_that_is_not_a_trusted_proxy() {
+        let trusted = Networks::parse("10.0.0.0/8,::1").unwrap();
+        let client =
+            |list: &[&str]| trusted.forwarded_client(list.iter().copied()).map(|ip| ip.to_string());
+        assert_eq!(client(&["203.0.113.5"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["1.1.1.1", "203.0.113.5", "10.0.0.9"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["10.0.0.8", "10.0.0.9"]).as_deref(), Some("10.0.0.8"));
+        assert_eq!(client(&["invalid", "10.0.0.9"]).as_deref(), Some("10.0.0.9"));
+        assert_eq!(client(&["invalid"]), None);
+        assert_eq!(client(&["203.0.113.5:99"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["[2001:db8::7]:99"]).as_deref(), Some("2001:db8::7"));
+        assert_eq!(client(&[]), None);
     }
 
     #[test]

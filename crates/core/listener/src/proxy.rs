@@ -58,17 +58,19 @@ pub(crate) fn is_header(bytes: &[u8]) -> bool {
     bytes.starts_with(V1_SIGNATURE) || bytes.starts_with(V2_SIGNATURE)
 }
 
-/// Discards a header if there is one. Otherwise, returns the bytes that it has read to find out.
-pub(crate) async fn skip_optional(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+/// Like [`read`], but the header may be missing. Then also returns the bytes that it has read to find
+/// that out.
+pub(crate) async fn read_optional(
+    io: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(Option<SocketAddr>, Vec<u8>)> {
     let mut start = Vec::new();
     while V1_SIGNATURE.starts_with(&start) || V2_SIGNATURE.starts_with(&start) {
         start.push(io.read_u8().await?);
         if is_header(&start) {
-            read(&mut start.as_slice().chain(io)).await?;
-            return Ok(Vec::new());
+            return Ok((read(&mut start.as_slice().chain(io)).await?, Vec::new()));
         }
     }
-    Ok(start)
+    Ok((None, start))
 }
 
 fn invalid(text: &'static str) -> io::Error {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use sluice_listener::TlsConfig;
+use sluice_listener::{Networks, TlsConfig};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -17,6 +17,30 @@ pub struct Config {
     /// Whether `/actuator/health` shows the status of each component.
     pub health_details: bool,
     pub dialect: Dialect,
+    pub proxies: Proxies,
+}
+
+/// The proxies in front of the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Proxies {
+    pub trusted: Networks,
+    /// The header in which they report a client's address. Only the operator knows it: a proxy that
+    /// does not set a header passes on a forged one.
+    pub header: Option<AddressHeader>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressHeader {
+    ProxyProtocol,
+    ForwardedFor,
+}
+
+impl AddressHeader {
+    pub const CHOICES: [(&'static str, Option<Self>); 3] = [
+        ("none", None),
+        ("proxy-protocol", Some(Self::ProxyProtocol)),
+        ("x-forwarded-for", Some(Self::ForwardedFor)),
+    ];
 }
 
 /// Whose behaviour the REST API has where Sluice and TBMQ differ.

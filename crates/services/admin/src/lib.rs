@@ -42,7 +42,7 @@ pub use actuator::Info;
 pub use api::{
     Api, BackupSource, MeasuredStorage, PlanInfo, ReloadReport, ReloadRequest, WriteBackup,
 };
-pub use config::{Config, Dialect};
+pub use config::{AddressHeader, Config, Dialect, Proxies};
 pub use health::{Component, HealthSource, Status, disk};
 pub use probe::probe;
 pub use server::{Admin, HttpBindError, HttpSocket};

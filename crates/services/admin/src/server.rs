@@ -14,6 +14,7 @@ use crate::actuator::{self, Info};
 use crate::api::{self, Api};
 use crate::config::Config;
 use crate::health::HealthSource;
+use crate::http::client_address::add_client_ip;
 use crate::http::connection;
 use crate::http::request::buffer_request;
 
@@ -82,7 +83,10 @@ impl Admin {
         if let Some(api) = api {
             router = router.merge(api::router(api, config.dialect));
         }
-        let router = router.layer(middleware::from_fn(buffer_request));
+        let proxies = Arc::new(config.proxies.clone());
+        let router = router
+            .layer(middleware::map_request_with_state(proxies, add_client_ip))
+            .layer(middleware::from_fn(buffer_request));
         Ok(Admin { listener, tls_server, router })
     }
 

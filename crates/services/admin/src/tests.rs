@@ -35,6 +35,7 @@ fn config() -> Config {
         prometheus: true,
         health_details: true,
         dialect: crate::Dialect::Sluice,
+        proxies: crate::Proxies::default(),
     }
 }
 

@@ -273,7 +273,8 @@ async fn read_proxy_header(
     // Clients of a UNIX socket have no address. The socket file's permissions decide who is
     // trusted.
     if socket_address.is_some_and(|address| !context.trusted.contains(address.ip())) {
-        return Err(RejectReason::Proxy.into());
+        let error = io::Error::other("the proxy is not in listener.proxy_trusted_networks");
+        return Err(Rejected::new(RejectReason::Proxy, error));
     }
     match proxy::read(stream).await {
         Ok(address) => Ok(address.map(canonical).or(socket_address)),

@@ -2,7 +2,7 @@
 //! address from the headers of a trusted HTTP proxy.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -11,7 +11,7 @@ use sluice_limits::KB;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::config::{ANY_ORIGIN, WsConfig};
-use crate::networks::Networks;
+use crate::networks::{Networks, parse_ip};
 
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 /// A browser sends all cookies of the site, and those of single sign-on are large.
@@ -115,7 +115,9 @@ pub(super) async fn upgrade(
     io.flush().await?;
     let is_trusted_proxy =
         config.forwarded && socket_address.is_some_and(|peer| trusted.contains(peer.ip()));
-    let client = if is_trusted_proxy { client_address(forwarded_for, trusted) } else { None };
+    let client = trusted
+        .forwarded_client(forwarded_for.iter().map(String::as_str))
+        .filter(|_| is_trusted_proxy);
     let upgraded = Upgraded {
         // The client's port is unknown behind an HTTP proxy.
         address: client.map_or(socket_address, |ip| Some((ip, 0).into())),
@@ -255,28 +257,6 @@ fn is_local(origin: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || parse_ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Searches the list from its end, and returns the first address that is not a trusted proxy. The
-/// client may have forged any addresses further left. If the search first reaches the start of the
-/// list or an invalid address, returns the leftmost trusted proxy that it has passed, if any.
-fn client_address(forwarded_for: &[String], trusted: &Networks) -> Option<IpAddr> {
-    let mut client = None;
-    for text in forwarded_for.iter().rev() {
-        let Some(ip) = parse_ip(text) else { break };
-        client = Some(ip);
-        if !trusted.contains(ip) {
-            break;
-        }
-    }
-    client
-}
-
-/// Parses an address with or without a port, such as `192.0.2.7:80` or `[2001:db8::7]:80`.
-fn parse_ip(text: &str) -> Option<IpAddr> {
-    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-    let ip = bare.parse().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
-    ip.ok().map(|ip| ip.to_canonical())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -359,23 +339,6 @@ mod tests {
         let headers =
             [&valid_headers[..], &headers.iter().map(String::as_str).collect::<Vec<_>>()].concat();
         assert_eq!(parse_lines("GET /mqtt HTTP/1.1", &headers), Err(TOO_LARGE));
-    }
-
-    #[test]
-    fn the_client_is_the_last_address_that_is_not_a_trusted_proxy() {
-        let trusted = Networks::parse("10.0.0.0/8,::1").unwrap();
-        let client = |list: &[&str]| {
-            let list: Vec<String> = list.iter().map(|text| (*text).to_owned()).collect();
-            client_address(&list, &trusted).map(|ip| ip.to_string())
-        };
-        assert_eq!(client(&["203.0.113.5"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(client(&["1.1.1.1", "203.0.113.5", "10.0.0.9"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(client(&["10.0.0.8", "10.0.0.9"]).as_deref(), Some("10.0.0.8"));
-        assert_eq!(client(&["invalid", "10.0.0.9"]).as_deref(), Some("10.0.0.9"));
-        assert_eq!(client(&["invalid"]), None);
-        assert_eq!(client(&["203.0.113.5:99"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(client(&["[2001:db8::7]:99"]).as_deref(), Some("2001:db8::7"));
-        assert_eq!(client(&[]), None);
     }
 
     /// A request may be remote if it comes from another host's web page, or through a proxy.

@@ -19,6 +19,7 @@ use sluice_security::raw_value_key;
 
 use super::scope::Scope;
 use super::state::Api;
+use crate::http::client_address::ClientIp;
 use crate::http::connection::ConnectionInfo;
 use crate::http::error::ApiError;
 
@@ -208,7 +209,7 @@ fn authenticate(parts: &Parts, api: &Api) -> Result<Caller, ApiError> {
 }
 
 fn address(parts: &Parts) -> Option<IpAddr> {
-    parts.extensions.get::<ConnectInfo<ConnectionInfo>>().map(|connection| connection.address.ip())
+    parts.extensions.get().map(|ClientIp(address)| *address)
 }
 
 /// What a handler requires of its caller.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -51,11 +51,12 @@ impl Listener for LimitedListener {
 
     async fn accept(&mut self) -> (HttpConnection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        let stream = http_stream(stream, self.tls.clone());
+        let proxied = Arc::default();
+        let stream = http_stream(stream, self.tls.clone(), Arc::clone(&proxied));
         let (guard, evicted) = Connections::add(&self.connections, address.ip());
         let timer = Box::pin(sleep_until(guard.activity.deadline()));
         let evicted = Some(evicted);
-        (HttpConnection { stream, timer, write_deadline: None, evicted, guard }, address)
+        (HttpConnection { stream, proxied, timer, write_deadline: None, evicted, guard }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -219,11 +220,17 @@ impl Drop for RequestGuard {
 /// The connection on which a request arrived, and its remote address.
 #[derive(Clone)]
 pub(crate) struct ConnectionInfo {
-    pub(crate) address: SocketAddr,
+    pub(super) address: SocketAddr,
+    proxied: Arc<OnceLock<IpAddr>>,
     activity: Arc<Activity>,
 }
 
 impl ConnectionInfo {
+    /// Anybody can send such a header.
+    pub(super) fn address_in_proxy_header(&self) -> Option<IpAddr> {
+        self.proxied.get().copied()
+    }
+
     /// Counts a complete request as being handled, until the guard is dropped.
     pub(crate) fn start_request(&self) -> RequestGuard {
         self.activity.update_requests(|requests| requests + 1);
@@ -252,7 +259,7 @@ impl ConnectionInfo {
 impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         let activity = Arc::clone(&stream.io().guard.activity);
-        Self { address: *stream.remote_addr(), activity }
+        Self { address: *stream.remote_addr(), proxied: Arc::clone(&stream.io().proxied), activity }
     }
 }
 
@@ -264,6 +271,8 @@ impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
 /// a write makes no progress for [`WRITE_TIMEOUT`].
 pub(crate) struct HttpConnection {
     stream: Box<dyn Transport>,
+    /// The address in a PROXY header, once `stream` has read it.
+    proxied: Arc<OnceLock<IpAddr>>,
     timer: Pin<Box<Sleep>>,
     /// When the pending write times out. `None` if no write is pending.
     write_deadline: Option<Instant>,
@@ -370,6 +379,10 @@ mod tests {
 
     use super::*;
 
+    fn info(address: SocketAddr, activity: &Arc<Activity>) -> ConnectionInfo {
+        ConnectionInfo { address, proxied: Arc::default(), activity: Arc::clone(activity) }
+    }
+
     struct Client {
         info: ConnectionInfo,
         evicted: oneshot::Receiver<()>,
@@ -382,7 +395,7 @@ mod tests {
             tokio::time::advance(Duration::from_millis(1)).await;
             let address = SocketAddr::from(([10, 0, 0, host as u8], 1));
             let (guard, evicted) = Connections::add(connections, address.ip());
-            let info = ConnectionInfo { address, activity: Arc::clone(&guard.activity) };
+            let info = info(address, &guard.activity);
             Client { info, evicted, _guard: guard }
         }
 
@@ -448,7 +461,7 @@ mod tests {
         // Unlike a socket, this stream buffers exactly one byte.
         let (stream, mut client) = tokio::io::duplex(1);
         connection.stream = Box::new(stream);
-        let info = ConnectionInfo { address, activity: Arc::clone(&connection.guard.activity) };
+        let info = info(address, &connection.guard.activity);
         let _request = info.start_request();
 
         let read_slowly = async {
@@ -472,8 +485,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_stays_open_until_its_last_request_has_ended() {
         let activity = Arc::new(Activity::default());
-        let connection =
-            ConnectionInfo { address: ([127, 0, 0, 1], 1).into(), activity: Arc::clone(&activity) };
+        let connection = info(([127, 0, 0, 1], 1).into(), &activity);
         let (request, stream) = (connection.start_request(), connection.start_request());
         drop(request);
         tokio::time::advance(2 * REQUEST_TIMEOUT).await;

@@ -189,7 +189,7 @@ impl MosquittoListener {
         }
         if self.has(PROXY) {
             import.notes.push(format!(
-                "{location}: if the proxy has a public address, add it to \
+                "{location}: unless the proxy runs on this machine, add its address to \
                  listener.proxy_trusted_networks"
             ));
         }
