@@ -15,10 +15,13 @@ services:
       TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-4}"
       # Partition leaders never change, so the nodes need not poll for new ones.
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: ""
+      MQTT_PROXY_TRUSTED_NETWORKS: &balancer "${SUBNET_PREFIX:-10.188.4}.2"
     volumes: ["small-login-key:/data"]
 
   balancer:
     extends: { file: docker-compose.yml, service: balancer }
+    networks:
+      default: { ipv4_address: *balancer }
 
   kafka:
     extends: { file: docker-compose.yml, service: kafka-1 }
@@ -46,6 +49,15 @@ services:
 
   grafana:
     extends: { file: docker-compose.yml, service: grafana }
+
+# Another subnet than in docker-compose.yml, because a stopped cluster keeps its network.
+networks:
+  default:
+    ipam:
+      config:
+        - subnet: "${SUBNET_PREFIX:-10.188.4}.0/24"
+          gateway: "${SUBNET_PREFIX:-10.188.4}.1"
+          ip_range: "${SUBNET_PREFIX:-10.188.4}.128/25"
 
 # The names differ from those in docker-compose.yml, so that the two clusters never share a volume,
 # even if COMPOSE_PROJECT_NAME or `-p` gives them the same project name.

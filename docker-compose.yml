@@ -4,10 +4,11 @@
 #   MQTT 1883, MQTT over WebSocket 8084, web console and REST API 8083, Prometheus 9090,
 #   Grafana 3000 (admin / admin), load balancer statistics 8404
 #
-# The ports are open only on this machine, because clients need no credentials. Before you set
-# PUBLISH_ADDRESS=0.0.0.0, require credentials:
+# Every client needs a credential. To create one:
 #
-#   SECURITY_MQTT_BASIC_ENABLED=true SECURITY_ALLOW_ANONYMOUS=false
+#   docker compose exec sluice sluice ctl credentials create pump --username pump
+#
+# The ports are open only on this machine, unless you set PUBLISH_ADDRESS=0.0.0.0.
 
 x-logging: &logging
   driver: json-file
@@ -85,10 +86,11 @@ services:
       TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-auto}"
       TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-auto}"
       REDIS_HOST: redis
-      # The balancer sends the address of each client in a PROXY header.
+      # The balancer sends the address of each client in a PROXY header. No other host may do that.
       MQTT_PROXY_PROTOCOL_ENABLED: "true"
-      SECURITY_ALLOW_ANONYMOUS: "${SECURITY_ALLOW_ANONYMOUS:-true}"
-      SECURITY_MQTT_BASIC_ENABLED: "${SECURITY_MQTT_BASIC_ENABLED:-false}"
+      HTTP_CLIENT_ADDRESS_HEADER: proxy-protocol
+      MQTT_PROXY_TRUSTED_NETWORKS: &balancer "${SUBNET_PREFIX:-10.188.3}.2"
+      SECURITY_MQTT_BASIC_ENABLED: "true"
       PROBLEMS_WEBHOOK_URL: "${PROBLEMS_WEBHOOK_URL:-}"
       SECURITY_ADMIN_PASSWORD: "${SECURITY_ADMIN_PASSWORD:-}"
       # The key for fast logins (docs/security.md). Without the secret, the first node generates one.
@@ -103,6 +105,8 @@ services:
     logging: *logging
     mem_limit: 512m
     volumes: ["./config/compose/haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
+    networks:
+      default: { ipv4_address: *balancer }
     ports:
       - "${PUBLISH_ADDRESS:-127.0.0.1}:1883:1883"
       - "${PUBLISH_ADDRESS:-127.0.0.1}:8083:8083"
@@ -166,6 +170,16 @@ services:
       - ./config/compose/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./config/compose/grafana/dashboards:/var/lib/grafana/dashboards:ro
     ports: ["127.0.0.1:3000:3000"]
+
+# The balancer needs a fixed address, so that the nodes can trust it. If this subnet is in use, set
+# SUBNET_PREFIX to the first three numbers of another one.
+networks:
+  default:
+    ipam:
+      config:
+        - subnet: "${SUBNET_PREFIX:-10.188.3}.0/24"
+          gateway: "${SUBNET_PREFIX:-10.188.3}.1"
+          ip_range: "${SUBNET_PREFIX:-10.188.3}.128/25"
 
 volumes:
   # Keep this volume out of the backups of the others.

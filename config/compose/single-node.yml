@@ -2,8 +2,12 @@
 #
 #   docker compose -f config/compose/single-node.yml up --build
 #
-# The ports are open only on this machine, because clients need no credentials. Before you set
-# PUBLISH_ADDRESS=0.0.0.0, require them: SECURITY_MQTT_BASIC_ENABLED=true SECURITY_ALLOW_ANONYMOUS=false
+# Every client needs a credential. To create one:
+#
+#   docker compose -f config/compose/single-node.yml exec sluice \
+#       sluice ctl credentials create pump --username pump
+#
+# The ports are open only on this machine, unless you set PUBLISH_ADDRESS=0.0.0.0.
 
 name: sluice-single-node
 
@@ -19,8 +23,7 @@ services:
       options: { max-size: 20m, max-file: "5" }
     mem_limit: 1g
     environment:
-      SECURITY_ALLOW_ANONYMOUS: "${SECURITY_ALLOW_ANONYMOUS:-true}"
-      SECURITY_MQTT_BASIC_ENABLED: "${SECURITY_MQTT_BASIC_ENABLED:-false}"
+      SECURITY_MQTT_BASIC_ENABLED: "true"
       SECURITY_ADMIN_PASSWORD: "${SECURITY_ADMIN_PASSWORD:-}"
     volumes: ["data:/data"]
     ports:

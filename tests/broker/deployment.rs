@@ -2,11 +2,16 @@
 //! run without Docker. The tests in `tests/containers` start the containers.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use serde_yaml_ng::Value;
-use sluice_harness::support::Broker;
+use sluice_harness::operator::{self, Operator, PASSWORD};
+use sluice_harness::support::{Broker, Connect, Transport};
+
+use crate::client_origin::{connack, log_in_from, upgrade};
+use crate::listeners::Listeners;
 
 fn repository() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -44,13 +49,12 @@ fn the_health_command_checks_the_local_node() {
     assert!(text.starts_with(&format!("sluice: no response from {address}")), "{text}");
 }
 
-/// Expands `${NAME:-default}` as Compose does when NAME is unset.
+/// Expands a leading `${NAME:-default}` as Compose does when NAME is unset.
 fn resolved(value: &Value) -> String {
-    let text = value.as_str().expect("the value is quoted").to_owned();
-    let variable = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
-    match variable.and_then(|rest| rest.split_once(":-")) {
-        Some((_, default)) => default.to_owned(),
-        None => text,
+    let text = value.as_str().expect("the value is a string");
+    match text.strip_prefix("${").and_then(|rest| rest.split_once(":-")) {
+        Some((_, default_and_rest)) => default_and_rest.replacen('}', "", 1),
+        None => text.to_owned(),
     }
 }
 
@@ -80,6 +84,75 @@ fn the_settings_of_the_compose_files_are_valid() {
         assert_eq!(code, 0, "{path}: {text}");
         assert!(!text.contains("warning"), "{path}: {text}");
     }
+}
+
+/// The variables about access that each shipped way to start Sluice sets.
+fn shipped_access_settings() -> [BTreeMap<String, String>; 5] {
+    let yaml = |path| serde_yaml_ng::from_str::<Value>(&read(path)).unwrap();
+    let variables = |values: &[&Value]| -> BTreeMap<String, String> {
+        let entries = values.iter().flat_map(|value| value.as_mapping().unwrap());
+        let about_access =
+            entries.map(|(name, value)| (name.as_str().unwrap(), value)).filter(|(name, _)| {
+                ["SECURITY_MQTT", "ANONYMOUS", "PROXY", "HTTP_", "ORIGIN"]
+                    .iter()
+                    .any(|part| name.contains(part))
+            });
+        // Whatever a user sets for Compose, such as PUBLISH_ADDRESS, cannot change these.
+        about_access.map(|(name, value)| (name.into(), value.as_str().unwrap().into())).collect()
+    };
+    let compose = |path| yaml(path)["services"]["sluice"]["environment"].clone();
+    let (cluster, readme) = (compose("docker-compose.yml"), read("README.md"));
+    let options =
+        readme.split(" -e ").skip(1).filter_map(|rest| rest.split(' ').next()?.split_once('='));
+    [
+        variables(&[&compose("config/compose/single-node.yml")]),
+        variables(&[&cluster]),
+        variables(&[&cluster, &compose("docker-compose.small.yml")]),
+        variables(&[&yaml("config/helm/sluice/values.yaml")["settings"]]),
+        options.map(|(name, value)| (name.into(), value.into())).collect(),
+    ]
+}
+
+#[test]
+fn the_shipped_settings_admit_only_clients_with_a_password() {
+    for mut settings in shipped_access_settings() {
+        // This test takes the place of the balancer.
+        let trusted = settings.remove("MQTT_PROXY_TRUSTED_NETWORKS");
+        let has_balancer = settings.contains_key("MQTT_PROXY_PROTOCOL_ENABLED");
+        assert_eq!(
+            trusted.is_some_and(|it| !it.contains([',', '/'])),
+            has_balancer,
+            "{settings:?}"
+        );
+        let start =
+            settings.iter().fold(operator::setup(), |start, (name, value)| start.env(name, value));
+        let listeners = Listeners::start(start.allow_log("login"));
+        let credential = serde_json::json!({ "userName": "u", "password": "p" });
+        Operator::login(&listeners.broker).credential("u", &credential);
+        let code = |header: &str, connect: &Connect| {
+            let mut stream = listeners.socket(Transport::Ws);
+            if has_balancer {
+                stream.write_all(b"PROXY TCP4 127.0.0.1 10.0.0.1 50000 8084\r\n").unwrap();
+            }
+            assert_eq!(upgrade(&mut stream, header), "101");
+            connack(&mut stream, connect)
+        };
+        for header in ["X-Other: no page", "Origin: https://example.com"] {
+            assert_eq!(code(header, &Connect::v5("c")), 0x87, "{settings:?}");
+            assert_eq!(code(header, &Connect::v5("c").user("u").password("q")), 0x86);
+            assert_eq!(code(header, &Connect::v5("c").user("u").password("p")), 0);
+        }
+        if has_balancer {
+            let log_in = |address, password| log_in_from(&listeners.broker, [address; 2], password);
+            assert_eq!([(); 11].map(|()| log_in("192.0.2.1", "wrong"))[9..], [401, 429]);
+            assert_eq!(log_in("192.0.2.2", PASSWORD), 200);
+        }
+    }
+    // The nodes trust the balancer, so it must not pass on a header that a client has sent.
+    let balancer = read("config/compose/haproxy.cfg");
+    let servers = Vec::from_iter(balancer.lines().filter(|line| line.contains("server-template")));
+    assert!(servers.len() == 3 && servers.iter().all(|line| line.contains(" send-proxy-v2")));
+    assert!(!read("Dockerfile").contains("ANONYMOUS"));
 }
 
 /// The build uses the pinned toolchain, and receives all files that Cargo needs.

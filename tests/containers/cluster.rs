@@ -1,14 +1,13 @@
 //! The cluster of `docker-compose.yml`: its services, and what happens under load when one of them
 //! fails, restarts or is added.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde_json::Value;
-use sluice_harness::support::Connect;
-use tungstenite::{ClientRequestBuilder, Message};
 
-use crate::commands::{documented_commands, run, run_until_it_succeeds};
+use crate::access::{self, LOGIN, PASSWORD};
+use crate::commands::{documented_commands, run, run_in_terminal, run_until_it_succeeds};
 use crate::kafka;
 use crate::load::Load;
 
@@ -34,7 +33,7 @@ pub(crate) fn compose_file() {
     administrator_can_log_in();
     containers_have_resource_limits(COMPOSE);
     kafka_health_checks_start_no_jvm();
-    clients_connect_over_websocket();
+    access::web_pages_need_a_password();
     prometheus_finds_new_nodes();
     messages_survive_down_and_up(COMPOSE);
     a_lost_password_can_be_replaced();
@@ -44,7 +43,7 @@ pub(crate) fn compose_file() {
 }
 
 pub(crate) fn faults_under_load() {
-    run("docker compose up --build --detach --wait");
+    start();
     let load = Load::start(balancer(COMPOSE), IDLE_CLIENTS);
     restart_all_nodes(&load);
     every_panel_has_data();
@@ -59,7 +58,7 @@ pub(crate) fn faults_under_load() {
 /// longest if the other brokers have to elect a controller, and the nodes then have to find the new
 /// leaders of the partitions.
 pub(crate) fn kafka_brokers_die() {
-    run("docker compose up --build --detach --wait");
+    start();
     let load = Load::start(balancer(COMPOSE), IDLE_CLIENTS);
     let cases = [
         ("the leader of the log", false, true),
@@ -92,11 +91,18 @@ fn nodes_wait_for_kafka_and_redis() {
 
 /// The generated password is logged once, and the REST API is available through the load balancer.
 fn administrator_can_log_in() {
-    let output = run(&documented("The log has the password"));
-    let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
-    assert_eq!(passwords.len(), 1, "{output}");
-    let token = log_in(passwords[0].rsplit(' ').next().unwrap());
+    let password = access::generated_password(&documented("The log has the password"));
+    let token = log_in(&password);
+    let first_message = documented_commands("docs/cluster.md", "Every client needs a credential.");
+    run_in_terminal(&first_message[0], &[PASSWORD, &password]);
+    run_until_it_succeeds(&first_message[1].replace("PASSWORD", PASSWORD), TIMEOUT);
     each_node_can_be_reached(&token);
+}
+
+/// Starts a new cluster with the credential that [`Load`] uses.
+fn start() {
+    run("docker compose up --build --detach --wait");
+    access::create_credential(COMPOSE, &access::generated_password("docker compose logs sluice"));
 }
 
 /// Returns a token. Retries, because the balancer needs a moment to find new nodes.
@@ -116,7 +122,10 @@ fn documented(heading: &str) -> String {
 }
 
 fn each_node_can_be_reached(token: &str) {
-    run_until_it_succeeds("mosquitto_sub -i sensor-17 -c -t commands -E", TIMEOUT);
+    run_until_it_succeeds(
+        &format!("mosquitto_sub {LOGIN} -i sensor-17 -c -t commands -E"),
+        TIMEOUT,
+    );
     let nodes = run(&documented("### Reach a single node"));
     assert_eq!(nodes.lines().count(), 3, "{nodes}");
     for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
@@ -142,7 +151,7 @@ fn four_nodes_share_the_partitions() {
 }
 
 fn clients_from_the_network_need_passwords() {
-    run(&format!("{} --wait", documented("the network, require passwords")));
+    run(&format!("{} --wait", documented("To accept clients from the network")));
     assert_eq!(run("docker compose port balancer 1883"), "0.0.0.0:1883\n");
     let publish = "(mosquitto_pub -t test -m hello 2>&1 || true)";
     run_until_it_succeeds(&format!("{publish} | grep 'not authorised'"), TIMEOUT);
@@ -164,26 +173,19 @@ pub(crate) fn containers_have_resource_limits(compose: &str) {
     }
 }
 
-fn clients_connect_over_websocket() {
-    let uri = "ws://127.0.0.1:8084/mqtt".parse().unwrap();
-    let request = ClientRequestBuilder::new(uri).with_sub_protocol("mqtt");
-    let stream = std::net::TcpStream::connect("127.0.0.1:8084").unwrap();
-    let (mut socket, _) = tungstenite::client(request, stream).unwrap();
-    let connect = Connect::v5("browser").bytes();
-    socket.send(Message::binary(connect)).unwrap();
-    let connack = socket.read().unwrap().into_data();
-    assert_eq!((connack[0], connack[3]), (0x20, 0), "CONNACK accepts the client");
-}
-
 /// The first container of a service. `compose` is the command that selects the Compose file.
 pub(crate) fn container(compose: &str, service: &str) -> String {
     run(&format!("{compose} ps -q {service}")).lines().next().unwrap().to_owned()
 }
 
-pub(crate) fn balancer(compose: &str) -> SocketAddr {
+pub(crate) fn address(compose: &str, service: &str) -> IpAddr {
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-    let address = run(&format!("docker inspect $({compose} ps -q balancer) --format '{format}'"));
-    SocketAddr::new(address.trim().parse().unwrap(), 1883)
+    let container = container(compose, service);
+    run(&format!("docker inspect {container} --format '{format}'")).trim().parse().unwrap()
+}
+
+pub(crate) fn balancer(compose: &str) -> SocketAddr {
+    SocketAddr::new(address(compose, "balancer"), 1883)
 }
 
 fn nodes() -> Vec<String> {
@@ -256,9 +258,10 @@ fn every_panel_has_data() {
 
 /// `down` and `up` recreate the containers, so the nodes get new names.
 pub(crate) fn messages_survive_down_and_up(compose: &str) {
-    run("mosquitto_sub -i screen -c -q 1 -t 'plant/#' -E");
-    run("mosquitto_pub -q 1 -t plant/temperature -m 21.5");
+    run(&format!("mosquitto_sub {LOGIN} -i screen -c -q 1 -t 'plant/#' -E"));
+    run(&format!("mosquitto_pub {LOGIN} -q 1 -t plant/temperature -m 21.5"));
     run(&format!("{compose} down && {compose} up --detach --wait"));
-    let received = run("timeout 10 mosquitto_sub -i screen -c -q 1 -t 'plant/#' -C 1 -v");
+    let received =
+        run(&format!("timeout 10 mosquitto_sub {LOGIN} -i screen -c -q 1 -t 'plant/#' -C 1 -v"));
     assert_eq!(received, "plant/temperature 21.5\n");
 }

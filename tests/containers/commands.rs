@@ -1,6 +1,7 @@
 //! Runs commands as an operator does, and extracts them from the documentation.
 
-use std::process::Command;
+use std::io::{Read, Write};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Runs a Bash script in the repository, and returns its standard output. The first command that
@@ -33,6 +34,25 @@ pub(crate) fn run_until_it_succeeds(script: &str, timeout: Duration) -> String {
         assert!(start.elapsed() < timeout, "after {} s: {script}\n{output}", timeout.as_secs());
         std::thread::sleep(Duration::from_millis(200));
     }
+}
+
+/// Runs a command in a terminal, and types the answers at its prompts.
+pub(crate) fn run_in_terminal(command: &str, answers: &[&str]) {
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--return", "--command", command, "/dev/null"]);
+    script.current_dir(env!("CARGO_MANIFEST_DIR")).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = script.spawn().unwrap();
+    let (mut keys, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+    let (mut shown, mut byte) = (Vec::new(), [0]);
+    for answer in answers {
+        shown.push(b'\n');
+        while !shown.ends_with(b": ") && screen.read_exact(&mut byte).is_ok() {
+            shown.extend(byte);
+        }
+        let _may_have_failed = writeln!(keys, "{answer}");
+    }
+    screen.read_to_end(&mut shown).unwrap();
+    assert!(child.wait().unwrap().success(), "{command}\n{}", String::from_utf8_lossy(&shown));
 }
 
 /// The commands of the first code block after `heading` in a Markdown file. A command begins with

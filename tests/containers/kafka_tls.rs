@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::access::{self, LOGIN};
 use crate::cluster::{TIMEOUT, log_in};
 use crate::commands::{attempt, run, run_until_it_succeeds};
 use crate::kafka;
@@ -51,6 +52,7 @@ fn a_message_reaches_a_subscriber_and_an_integration(compose: &str) {
     let exec = format!("{compose} exec -T kafka");
     kafka::run_tool(&exec, "TopicCommand --create --topic forwarded");
     let token = log_in("tls-password");
+    access::create_credential(compose, "tls-password");
     let target = json!({ "bootstrapServers": "kafka:9094", "topic": "forwarded", "ssl": true });
     let integration = json!({
         "name": "forward",
@@ -62,9 +64,15 @@ fn a_message_reaches_a_subscriber_and_an_integration(compose: &str) {
         "curl --fail-with-body --silent --show-error localhost:8083/api/integration \
          --header 'Authorization: Bearer {token}' --json '{integration}'"
     ));
-    run_until_it_succeeds("mosquitto_sub -i screen -c -q 1 -t 'plant/#' -E", TIMEOUT);
-    run("timeout 60 mosquitto_pub -q 1 -t plant/temperature -m 21.5");
-    assert_eq!(run("timeout 60 mosquitto_sub -i screen -c -q 1 -t 'plant/#' -C 1"), "21.5\n");
+    run_until_it_succeeds(
+        &format!("mosquitto_sub {LOGIN} -i screen -c -q 1 -t 'plant/#' -E"),
+        TIMEOUT,
+    );
+    run(&format!("timeout 60 mosquitto_pub {LOGIN} -q 1 -t plant/temperature -m 21.5"));
+    assert_eq!(
+        run(&format!("timeout 60 mosquitto_sub {LOGIN} -i screen -c -q 1 -t 'plant/#' -C 1")),
+        "21.5\n"
+    );
     let consume = format!("{exec} kcat -C -e -b localhost -t forwarded");
     run_until_it_succeeds(&format!("{consume} | grep plant/temperature"), TIMEOUT);
 }

@@ -14,6 +14,8 @@ use sluice_harness::load::subscriber::Subscriber;
 use sluice_harness::support::{Connect, Random};
 use tokio::runtime::Runtime;
 
+use crate::access::{PASSWORD, USER};
+
 /// Messages per second.
 const RATE: u32 = 500;
 
@@ -34,7 +36,7 @@ struct IdleClients {
 impl Load {
     pub(crate) fn start(balancer: SocketAddr, idle: usize) -> Load {
         let load = Load {
-            shared: Arc::new(Shared::steady([balancer; NODES])),
+            shared: Arc::new(Shared::steady([balancer; NODES]).with_login(USER, PASSWORD)),
             idle: Arc::default(),
             idle_count: idle,
             runtime: Some(Runtime::new().unwrap()),
@@ -108,7 +110,8 @@ impl Drop for Load {
 
 /// A client that stays connected. It reconnects after a random delay, as devices do.
 async fn run_idle_client(idle: Arc<IdleClients>, balancer: SocketAddr, number: usize) {
-    let connect = Connect::v5(format!("idle-{number}")).keep_alive(600);
+    let connect =
+        Connect::v5(format!("idle-{number}")).keep_alive(600).user(USER).password(PASSWORD);
     let (mut random, mut since) = (Random::seeded(number as u64 + 1), Instant::now());
     loop {
         if let Ok(mut connection) = Connection::open(balancer, &connect, 128).await {

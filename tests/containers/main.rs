@@ -10,6 +10,7 @@
 #![allow(clippy::print_stderr, reason = "the progress of a long test")]
 #![allow(clippy::disallowed_types, reason = "this test runs in real time")]
 
+mod access;
 mod cluster;
 mod commands;
 mod kafka;

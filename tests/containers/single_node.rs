@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::commands::{documented_commands, run, run_until_it_succeeds};
+use crate::access::{self, LOGIN, PASSWORD};
+use crate::cluster;
+use crate::commands::{documented_commands, run, run_in_terminal, run_until_it_succeeds};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IMAGE_MB: u64 = 100;
@@ -46,26 +48,33 @@ pub(crate) fn any_user_can_write_to_the_volume() {
 pub(crate) fn readme_commands() {
     let commands = documented_commands("README.md", "**With Docker.**");
     run(&format!("({}) >/dev/null 2>&1 &", commands.join("\n")));
-    let publish = documented_commands("README.md", "In another terminal, publish a message");
-    run_until_it_succeeds(&publish.join("\n"), TIMEOUT);
+    let admin_password = access::generated_password("docker logs sluice");
+    run_until_it_succeeds("docker exec sluice sluice health", TIMEOUT);
+    let next = documented_commands("README.md", "In another terminal, create a credential");
+    let [create, publish] = &next[..] else { panic!("the first message needs {next:?}") };
+    run_in_terminal(create, &[PASSWORD, &admin_password]);
+    run(&publish.replace("PASSWORD", PASSWORD));
+    access::anonymous_clients_are_refused();
     let ports = run("docker port $(docker ps -q) | sort");
     assert_eq!(ports, "1883/tcp -> 127.0.0.1:1883\n8083/tcp -> 127.0.0.1:8083\n");
-    a_backup_can_be_restored(commands.last().unwrap());
+    a_backup_can_be_restored(commands.last().unwrap(), &admin_password);
     run(REMOVE_NODE);
 }
 
 /// `start` is the command with which the running node was started.
-fn a_backup_can_be_restored(start: &str) {
-    run("mosquitto_pub -q 1 -r -t plant/state -m running");
-    let password = run("docker logs $(docker ps -q) 2>&1 | grep '  password '");
+fn a_backup_can_be_restored(start: &str, admin_password: &str) {
+    run(&format!("mosquitto_pub {LOGIN} -q 1 -r -t plant/state -m running"));
     let log_in = documented_commands("docs/console.md", "## Use the REST API")[0]
-        .replace("change-me", password.split_whitespace().last().unwrap());
+        .replace("change-me", admin_password);
     let back_up = documented_commands("docs/backup.md", "With Docker, run the command in the")[0]
         .replace("NAME", "$(docker ps -q)");
     let restore = &documented_commands("docs/backup.md", "With Docker, run the command in a")[0];
     run(&format!("cd $(mktemp -d); {log_in}; {back_up}; {REMOVE_NODE}; {restore}"));
     run(&format!("({start}) >/dev/null 2>&1 &"));
-    let retained = run_until_it_succeeds("timeout 5 mosquitto_sub -t plant/state -C 1", TIMEOUT);
+    let retained = run_until_it_succeeds(
+        &format!("timeout 5 mosquitto_sub {LOGIN} -t plant/state -C 1"),
+        TIMEOUT,
+    );
     assert_eq!(retained, "running\n");
 }
 
@@ -74,11 +83,13 @@ pub(crate) fn compose_file() {
     let commands = documented_commands("README.md", "**With Docker Compose.**");
     let up_command = commands.iter().find(|command| command.contains("single-node")).unwrap();
     let compose = up_command.split(" up").next().unwrap();
-    run(&format!("{up_command} --detach --wait"));
-    run("mosquitto_sub -i screen -c -q 1 -t 'plant/#' -E");
-    run("mosquitto_pub -q 1 -t plant/temperature -m 21.5");
-    run(&format!("{compose} down && {compose} up --detach --wait"));
-    let received = run("timeout 10 mosquitto_sub -i screen -c -q 1 -t 'plant/#' -C 1 -v");
-    assert_eq!(received, "plant/temperature 21.5\n");
+    // No variable can open the ports to clients without a password.
+    let open =
+        "PUBLISH_ADDRESS=0.0.0.0 SECURITY_ALLOW_ANONYMOUS=true SECURITY_MQTT_BASIC_ENABLED=false";
+    run(&format!("{open} {up_command} --detach --wait"));
+    access::create_credential(compose, &access::generated_password(&format!("{compose} logs")));
+    access::anonymous_clients_are_refused();
+    access::web_pages_need_a_password();
+    cluster::messages_survive_down_and_up(compose);
     run(&format!("{compose} down --volumes"));
 }

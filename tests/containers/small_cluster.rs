@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::access;
 use crate::cluster::{self, TIMEOUT};
 use crate::commands::{documented_commands, run, run_until_it_succeeds};
 use crate::load::Load;
@@ -20,6 +21,11 @@ pub(crate) fn compose_file() {
     both_logs_have_four_partitions(&cluster::log_in("small-password"));
     let query = "curl -s 'localhost:9090/api/v1/query?query=sum(up)'";
     run_until_it_succeeds(&format!("{query} | grep '\"3\"'"), TIMEOUT);
+    access::create_credential(COMPOSE, "small-password");
+    access::anonymous_clients_are_refused();
+    access::web_pages_need_a_password();
+    access::wrong_passwords_lock_out_nobody_else(COMPOSE, "small-password");
+    access::only_the_balancer_is_trusted(COMPOSE, &cluster::address(COMPOSE, "sluice").to_string());
     cluster::messages_survive_down_and_up(COMPOSE);
     let load = Load::start(cluster::balancer(COMPOSE), IDLE_CLIENTS);
     cluster::kill(&load, "the only Kafka broker", &cluster::container(COMPOSE, "kafka"), DOWNTIME);
@@ -41,7 +47,8 @@ fn the_volumes_of_three_brokers_are_left_alone() {
     run("docker compose -p same create");
     let volumes = run(list);
     assert!(volumes.contains("same_kafka-1"), "{volumes}");
-    run(&format!("{COMPOSE} -p same create --remove-orphans"));
+    // The project already has a network.
+    run(&format!("SUBNET_PREFIX=10.188.3 {COMPOSE} -p same create --remove-orphans"));
     for volume in volumes.lines() {
         assert_eq!(run(&format!("docker ps -aq --filter volume={volume}")), "", "{volume}");
     }

@@ -74,12 +74,19 @@ pub struct Shared {
     sessions_lost: AtomicUsize,
     phase: AtomicU8,
     errors: Mutex<Vec<String>>,
+    /// The user name and password of all clients.
+    login: Option<(&'static str, &'static str)>,
 }
 
 impl Shared {
     pub fn steady(addresses: [SocketAddr; NODES]) -> Shared {
         let routes = (0..PAIRS).map(|pair| (Series { publisher: pair, qos: 1 }, pair));
         Shared::new(false, addresses.into(), routes.collect())
+    }
+
+    #[must_use]
+    pub fn with_login(self, user: &'static str, password: &'static str) -> Shared {
+        Shared { login: Some((user, password)), ..self }
     }
 
     pub(super) fn strict(subscribers: usize, publishers: usize) -> Shared {
@@ -92,6 +99,7 @@ impl Shared {
     fn new(is_strict: bool, addresses: Vec<SocketAddr>, routes: Vec<(Series, usize)>) -> Shared {
         Shared {
             is_strict,
+            login: None,
             start: Instant::now(),
             addresses: Mutex::new(addresses),
             histories: routes.iter().map(|_| Mutex::default()).collect(),
@@ -133,6 +141,9 @@ impl Shared {
         buffer: usize,
     ) -> Result<Connection, Failure> {
         let address = self.addresses.lock().iter().cycle().nth(node).copied();
+        let with_login =
+            self.login.map(|(user, password)| connect.clone().user(user).password(password));
+        let connect = with_login.as_ref().unwrap_or(connect);
         Connection::open(address.ok_or(Failure::Unreachable)?, connect, buffer).await
     }
 
