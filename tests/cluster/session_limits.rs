@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use serde_json::json;
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, TIMEOUT};
 
