@@ -13,7 +13,7 @@ export const DROP_REASONS = {
   'Queue limit exceeded': 'The queue of an offline or slow client is full and loses its oldest messages. Reconnect the client, end its session if it never returns, or raise `mqtt.persistent-session.device.persisted-messages.limit`.',
   'Message expired': 'The message waited for its client until it expired. Find out why the client was offline, or publish with a longer expiry interval.',
   'Session ended': 'The session ended while messages waited for it: it expired, the client started a new one, or an administrator ended it.',
-  'Delivery failed': 'The topic is reserved, like those below `$SYS`, or has too many levels, or Kafka refused the message. The log of the node names the reason, for example a message size that Kafka does not accept. For an integration, these are the oldest of too many rejected messages: repair its target, and then rewind it.',
+  'Delivery failed': 'The topic is reserved, like those below `$SYS`, or has too many levels, the topic or a property has a control character, or Kafka refused the message. The log of the node names the reason, for example a message size that Kafka does not accept. For an integration, these are the oldest of too many rejected messages: repair its target, and then rewind it.',
   'Processing give up': 'An MQTT integration received a message for which it has no valid topic. Check the topic settings of the integration.',
   'Internal error': 'A QoS 0 message could not be stored. Check the storage on the “Cluster” page, and the log of the node.',
   'Not authorized': 'A topic rule does not allow the client to publish or receive the message, or the topic is outside its tenant. “Test access” shows which rule decides.',

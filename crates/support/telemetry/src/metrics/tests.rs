@@ -334,9 +334,9 @@ fn meaning(reason: DropReason) -> &'static str {
              the publisher's connection ended before a QoS 0 message reached the publish log."
         }
         DropReason::DeliveryFailed => {
-            "The topic is reserved or has too many levels, the topic service gave no answer, Kafka \
-             rejected the message, or an integration deleted its oldest dead letter to make space \
-             for a new one."
+            "The topic is reserved or has too many levels, the topic or a property has a control \
+             character, the topic service gave no answer, Kafka rejected the message, or an \
+             integration deleted its oldest dead letter to make space for a new one."
         }
         DropReason::InvalidBridgeTopic => {
             "An MQTT integration could not map a received message to a valid topic. The name of \

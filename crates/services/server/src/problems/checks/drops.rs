@@ -132,7 +132,8 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::DeliveryFailed => (
             "publishers, or integrations with too many dead letters",
             "`sluice ctl drops` shows which. A topic must not be reserved or have too many levels, \
-             a topic service must answer, and in a cluster Kafka must accept the message's size.",
+             topics and properties must have no control character, a topic service must answer, \
+             and in a cluster Kafka must accept the message's size.",
         ),
         DropReason::InvalidBridgeTopic => (
             "the subscribers of messages from a bridge",
