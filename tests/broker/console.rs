@@ -89,11 +89,16 @@ fn a_device_is_connected_and_changes_say_whom_they_disconnect() {
     let will = Will::new("pump/state", "gone").delay(600);
     let mut pump = Client::connect(&broker, &Connect::v5(id).persistent().will(will));
     pump.subscribe("pump/command", 1);
-    let mut sender = Client::connect(&broker, &Connect::v5("sender"));
+    let as_sender = Connect::v5("sender").persistent();
+    let mut sender = Client::connect(&broker, &as_sender);
     sender.subscribe("devices/#", 1);
     (0..12).for_each(|number| _ = sender.publish("pump/command", format!("<b>{number}</b>"), 1));
     console.run(&broker, "devices", id);
     assert_eq!(broker.dropped("Queue emptied"), 12);
+    // The console has turned passwords on.
+    sender.expect_disconnect(&[0x87]);
+    Operator::login(&broker).credential("sender", &json!({ "clientId": "sender" }));
+    let mut sender = Client::connect(&broker, &as_sender);
     assert_eq!(sender.recv_and_ack().topic(), "devices/Bob's meter/hello");
 }
 

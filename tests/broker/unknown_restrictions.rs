@@ -30,12 +30,12 @@ const RESTRICTIONS: [(&str, &str); 7] = [
 const FREE_OBJECTS: [&str; 3] = ["authClaims", "clientTypeClaims", "clientConfiguration"];
 
 /// The operations with a body that let nobody in, and give nobody more rights.
-const OTHER_OPERATIONS: &str = "access-check affected-clients app/shared/subs auth/login \
-    auth/oidc/begin auth/oidc/finish auth/token backup backup/check blockedClient history \
-    dry-run integration/check integration/{id}/rewind log-level mqtt/auth/provider/database/test \
-    mqtt/auth/provider/http/check mqtt/publish problems/silences problems/webhook rewrite-change \
-    rewrite-preview rules/{kind} schema-bindings schemas subscription subscription/change \
-    tenants/{name}";
+const OTHER_OPERATIONS: &str = "access-check affected-clients api-keys/account app/shared/subs \
+    auth/login auth/oidc/begin auth/oidc/finish auth/token backup backup/check \
+    blockedClient history dry-run integration/check integration/{id}/rewind log-level \
+    mqtt/auth/provider/database/test mqtt/auth/provider/http/check mqtt/publish problems/silences \
+    problems/webhook rewrite-change rewrite-preview rules/{kind} schema-bindings schemas \
+    subscription subscription/change tenants/{name}";
 
 fn wrong_names() -> impl Iterator<Item = (&'static str, &'static str)> {
     RESTRICTIONS.into_iter().flat_map(|(right, all)| all.split(' ').map(move |it| (it, right)))

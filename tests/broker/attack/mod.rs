@@ -49,7 +49,8 @@ impl Target {
             .env("LISTENER_SSL_CLIENT_AUTH", "requested")
             .env("LISTENER_SSL_PEM_CA", server_certificate().file("server.pem"))
             .env("MQTT_CONNECT_TIMEOUT_MS", 2000)
-            .env("MQTT_CONNECT_CLAIM_TIMEOUT_MS", 1000);
+            .env("MQTT_CONNECT_CLAIM_TIMEOUT_MS", 1000)
+            .allow_log("the client ID contains a control character");
         let listeners = Listeners::start(start);
         let operator = Operator::login(&listeners.broker);
         operator.credential("regular", &json!({ "userName": "regular", "password": "regular" }));

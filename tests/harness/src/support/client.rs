@@ -473,6 +473,10 @@ impl Client {
                     ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
                         return Err(self.check_no_partial_packet("reset"));
                     }
+                    // With TLS 1.3, a client learns only now that its certificate is refused.
+                    _ if error.to_string().contains("CertificateRevoked") => {
+                        return Err(self.check_no_partial_packet("revoked certificate"));
+                    }
                     _ => panic!("reading failed: {error}"),
                 },
             }
