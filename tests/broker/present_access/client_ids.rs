@@ -37,6 +37,8 @@ fn a_client_id_that_a_credential_names_is_reserved_for_it() {
         pump.ping();
     }
     online.expect_disconnect(&[0x87, 0x98]);
+    operator.credential("any pump", &json!({ "userName": "pump" }));
+    assert_eq!(answer(&broker, &Connect::v5("pump-3").user("pump").password("wrong")), 0x87);
     let query =
         json!({ "clientId": "pump-3", "username": "guest", "operation": "PUBLISH", "topic": "t" });
     let decision = operator.post("/api/access-check", &query).ok();
@@ -56,7 +58,7 @@ fn a_client_id_that_a_credential_names_is_reserved_for_it() {
 
 #[test]
 fn only_an_offline_session_that_holds_something_keeps_another_user_out() {
-    let (broker, _) = with_users();
+    let (broker, operator) = with_users();
     let guest = |id| Connect::v5(id).user("guest").persistent();
     Client::connect(&broker, &guest("empty")).disconnect();
     Client::connect(&broker, &guest("will").will(Will::new("w", "m").delay(3600))).reset();
@@ -72,9 +74,16 @@ fn only_an_offline_session_that_holds_something_keeps_another_user_out() {
     let _online = Client::connect(&broker, &guest("online"));
 
     let lamp = |id| Connect::v5(id).user("lamp").persistent();
+    let test_access = |id| {
+        let query =
+            json!({ "clientId": id, "username": "lamp", "operation": "PUBLISH", "topic": "t" });
+        operator.post("/api/access-check", &query).ok().to_string()
+    };
     for id in ["will", "subscription", "message", "online"] {
         assert_eq!(answer(&broker, &lamp(id)), 0x87, "{id}");
+        assert!(test_access(id).contains("belongs to another user"), "{id}");
     }
+    assert!(!test_access("empty").contains("cannot connect"));
     assert!(!Client::connect(&broker, &lamp("empty")).session_present);
     assert_eq!(
         Client::connect(&broker, &guest("message")).recv_and_ack().payload(),

@@ -118,6 +118,53 @@ fn a_password_is_replaced_without_a_gap() {
     assert_eq!(answer(&broker, &as_user("meter").password("old")), 0x86);
     assert_eq!(meter.publish("meters/1", "m", 1), 0);
     assert_eq!(answer(&broker, &as_user("meter")), 0);
+    let query = json!({ "clientId": "meter", "username": "meter", "operation": "PUBLISH", "topic": "meters/1" });
+    assert_eq!(operator.post("/api/access-check", &query).ok()["allowed"], true);
+}
+
+#[test]
+fn adding_the_next_password_disconnects_nobody() {
+    let broker = operator::setup_basic().start();
+    let operator = Operator::login(&broker);
+    let value = |id: Option<&str>, password, filter| json!({ "userName": "fleet", "clientId": id, "password": password, "authRules": allow(filter) });
+    operator.credential("old", &value(None, "old", "a"));
+    let [mut rotated, mut narrowed] = ["rotated", "narrowed"]
+        .map(|id| Client::connect(&broker, &Connect::v5(id).user("fleet").password("old")));
+    operator.credential("rotated", &value(Some("rotated"), "new", "a"));
+    operator.credential("narrowed", &value(Some("narrowed"), "old", "b"));
+    narrowed.expect_disconnect(&[0x87]);
+    assert_eq!(rotated.publish("a", "m", 1), 0);
+}
+
+/// A device has its own credential, and an older one for the whole fleet allows all topics.
+#[test]
+fn a_deletion_refuses_exactly_the_clients_that_have_used_the_credential() {
+    let mut broker = operator::setup_basic().start();
+    let operator = Operator::login(&broker);
+    let mut cases = Vec::new();
+    for own in [None, Some("p")] {
+        for of_fleet in [None, Some("p"), Some("q")] {
+            let name = format!("{}-{}", own.unwrap_or("none"), of_fleet.unwrap_or("none"));
+            let with = |mut value: Value, password: Option<&str>| {
+                password.inspect(|password| value["password"] = (*password).into());
+                value
+            };
+            operator.credential(&name, &with(json!({ "userName": name }), of_fleet));
+            let value = json!({ "userName": name, "clientId": name, "authRules": allow("own") });
+            delete(&operator, &operator.credential("own", &with(value, own)));
+            for sent in ["p", "q"] {
+                let has_used_it = own.is_none_or(|it| it == sent);
+                let is_admitted = !has_used_it && of_fleet.is_none_or(|it| it == sent);
+                cases.push((Connect::v5(&name).user(&name).password(sent), is_admitted));
+            }
+        }
+    }
+    for _ in 0..2 {
+        for (number, (connect, is_admitted)) in cases.iter().enumerate() {
+            assert_eq!(answer(&broker, connect) == 0, *is_admitted, "case {number}");
+        }
+        broker.restart();
+    }
 }
 
 #[test]

@@ -67,6 +67,8 @@ pub struct AccessDecision {
     pub is_left_to_service: bool,
     /// The value of the block that keeps the client from connecting.
     pub block: Option<String>,
+    /// The client's identity, if a session of another one can keep the client from connecting.
+    pub session_owner: Option<String>,
 }
 
 /// Answers an [`AccessQuery`].
@@ -208,7 +210,15 @@ impl AccessExplainer {
         query: &AccessQuery<'_>,
     ) -> Result<AccessDecision, String> {
         match (&verdict.credential, query.database_answer()) {
-            (Some(credential), _) => credential.explain(query),
+            (Some(credential), _) => {
+                let can_be_kept_out = !self.judge.is_reserved(verdict.tenant(), query.client_id);
+                let owner = verdict.identity.owner.as_deref().filter(|_| can_be_kept_out);
+                let global = |owner| verdict.membership.mount.client_id(owner).as_str().to_owned();
+                Ok(AccessDecision {
+                    session_owner: owner.map(global),
+                    ..credential.explain(query)?
+                })
+            }
             (None, Some(answer)) if verdict.provider == database::NAME => answer.explain(query),
             _ if is_client_event(query.topic) => decide(false, NEEDS_SYS_RULE),
             _ if listener.uses_any(&self.providers.enabled()) => {
@@ -254,6 +264,10 @@ impl AccessQuery<'_> {
 impl Record for AccessQuery<'_> {
     fn has_password_of(&self, _: &Credential) -> bool {
         true
+    }
+
+    fn has_former_password(&self, _: &Credential) -> bool {
+        false
     }
 
     fn answer_of(&self, provider: &str, _: Check, attempt: &ConnectAttempt<'_>) -> AuthOutcome {

@@ -1,7 +1,6 @@
 //! The records of deleted credentials. `judge/deleted.rs` says which clients they concern.
 //!
-//! Each is a row of the settings table. It contains no secret, and is found by a digest of the
-//! client's names.
+//! Each is a row of the settings table, and is found by a digest of the client's names.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use sluice_storage::{Row, StorageError, Table};
 use sluice_telemetry::clock;
 
-use super::credential::{Credential, CredentialKey, CredentialValue, anchored_regex};
+use super::credential::{
+    Basic, ClientType, Credential, CredentialKey, CredentialValue, Tenancy, anchored_regex,
+};
 use crate::json_row::{decode, encode};
 use crate::rules::permissions::AuthRules;
 
@@ -42,10 +43,24 @@ pub struct Deletion {
     pub name: Option<String>,
     #[serde(default)]
     pub(crate) created_ms: u64,
+    /// Tells the credential's clients from others with the same names. `None`: all of them count.
     #[serde(default)]
-    had_password: bool,
+    password: Option<FormerPassword>,
     #[serde(skip)]
     compiled: OnceLock<Option<Regex>>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct FormerPassword {
+    /// The credential's keyed hash stays under this ID, so that passing the record costs no slow hash.
+    credential_id: Arc<str>,
+    hash: String,
+}
+
+impl std::fmt::Debug for FormerPassword {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.credential_id)
+    }
 }
 
 impl Deletion {
@@ -73,21 +88,45 @@ impl Deletion {
         let is_replaced = own.is_some_and(|own| own.created_ms >= self.deleted_ms);
         let stays_inside = self.tenant.is_none() || self.tenant() == tenant;
         let gains_no_topics = self.rules.is_none() || self.rules == ruling.and_then(rules_digest);
-        // A wrong password has always led on to the next credential.
-        let needed_no_deletion = self.had_password && own.is_some();
-        is_replaced || (stays_inside && (gains_no_topics || needed_no_deletion))
+        is_replaced || (stays_inside && gains_no_topics)
     }
 
-    /// The row that records the deletion of a credential. A SCRAM client has no other way in, and a
+    /// The ID of the keyed hash that belongs to this record.
+    pub(crate) fn keyed_hash_id(&self) -> Option<&Arc<str>> {
+        self.password.as_ref().map(|it| &it.credential_id)
+    }
+
+    /// A credential that has only the password of the deleted one.
+    pub(crate) fn password_holder(&self) -> Option<Arc<Credential>> {
+        let FormerPassword { credential_id, hash } = self.password.clone()?;
+        let basic = Basic { password: Some(hash), ..Basic::new(None, None, AuthRules::default()) };
+        Some(Arc::new(Credential {
+            id: credential_id,
+            name: String::new(),
+            created_ms: self.created_ms,
+            client_type: ClientType::default(),
+            realm: String::new(),
+            tenancy: self.tenant.clone().map(Tenancy::by_operator),
+            value: CredentialValue::Basic(basic),
+        }))
+    }
+
+    /// The record of a credential's deletion. A SCRAM client has no other way in, and a
     /// tenant must not add to the expressions that all clients are matched against.
-    pub(crate) fn row(credential: &Credential, keeps_name: bool) -> Option<Row> {
+    pub(crate) fn of(credential: &Credential) -> Option<Self> {
         let (key, pattern) = match credential.key() {
             CredentialKey::Scram(..) => return None,
             CredentialKey::CnExpression(_) if credential.is_self_service() => return None,
             CredentialKey::CnExpression(pattern) => (None, Some(pattern)),
             key => (Some(key), None),
         };
-        let deletion = Self {
+        // No credential is tried after one for a client ID.
+        let is_last = matches!(key, Some(CredentialKey::ClientId(_)));
+        let password = credential.password_hash().filter(|_| !is_last).map(|hash| FormerPassword {
+            credential_id: Arc::clone(&credential.id),
+            hash: hash.to_owned(),
+        });
+        Some(Self {
             client: client_digest(&credential.realm, key.as_ref()),
             pattern,
             tenant: credential.tenant().map(str::to_owned),
@@ -95,18 +134,20 @@ impl Deletion {
             is_self_service: credential.is_self_service(),
             rules: rules_digest(credential),
             deleted_ms: clock::wall_ms(),
-            name: keeps_name.then(|| credential.name.clone()),
+            name: Some(credential.name.clone()),
             created_ms: credential.created_ms,
-            had_password: credential.password_hash().is_some(),
+            password,
             compiled: OnceLock::new(),
-        };
-        Some(Row { value: Some(encode(&deletion)), ..deletion.tombstone() })
+        })
     }
 
-    /// The row that removes the name from the record, if it has one.
-    pub(crate) fn nameless_row(&self) -> Option<Row> {
-        let value = Some(encode(&Self { name: None, ..self.name.as_ref().map(|_| self.clone())? }));
-        Some(Row { value, ..self.tombstone() })
+    /// The record as it stays after its tenant is deleted.
+    pub(crate) fn anonymized(&self) -> Self {
+        Self { name: None, password: None, ..self.clone() }
+    }
+
+    pub(crate) fn row(&self) -> Row {
+        Row { value: Some(encode(self)), ..self.tombstone() }
     }
 
     pub(crate) fn tombstone(&self) -> Row {
@@ -203,7 +244,6 @@ fn digest_of(value: &impl Serialize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::credentials::credential::{Basic, ClientType, Tenancy};
 
     fn delete(deletions: &Deletions, name: &str, is_self_service: bool) {
         let credential = Credential {
@@ -219,7 +259,7 @@ mod tests {
                 AuthRules::default(),
             )),
         };
-        let row = Deletion::row(&credential, true).unwrap();
+        let row = Deletion::of(&credential).unwrap().row();
         deletions.set(&row.key, row.value.as_deref()).unwrap();
     }
 

@@ -34,6 +34,13 @@ impl CredentialValue {
         }
     }
 
+    /// Whether an operation is unrestricted although there are rules.
+    pub(crate) fn has_gaps(&self) -> bool {
+        let mut filled = self.clone();
+        filled.deny_the_rest(None);
+        filled != *self
+    }
+
     /// Writes out what the gaps in stored rules mean, so that a changed copy keeps that meaning. A
     /// topic service decides about a gap just as about an empty list.
     pub(crate) fn write_out_gaps(&mut self, has_topic_service: bool) {

@@ -1,11 +1,11 @@
 //! Keeps the clients of a deleted credential from getting more access in another way.
 //!
-//! A deleted credential keeps its [`Place`] in the order in which a login tries credentials. A client
-//! would have stopped at the first one that fits it. So a deletion concerns only the clients that
-//! pass its place on the way to their present credential, or to anonymous access.
+//! A deleted credential keeps its [`Place`] in the order in which a login tries credentials, and its
+//! password. So a deletion concerns only the clients that would have stopped there on the way to their
+//! present credential, or to anonymous access.
 //!
-//! It never concerns a client that proves a secret, such as the password of another credential or a
-//! token: operators delete credentials to move clients to those.
+//! It never concerns a client that a token or a service admits: operators delete credentials to move
+//! clients to those.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use crate::credentials::credential::{Credential, CredentialKey};
 use crate::credentials::deletions::Deletion;
 use crate::credentials::identity::{AuthError, ConnectAttempt};
 use crate::listeners::ListenerAccess;
+use crate::passwords::hashing::Busy;
+use crate::providers::witness::Witness;
 use crate::providers::{ANONYMOUS, BASIC, X509};
 use crate::tenants::logins::SEPARATOR;
 
@@ -60,33 +62,44 @@ struct Search<'a> {
 }
 
 impl Judge {
-    pub(super) fn check_deleted(
+    pub(super) async fn check_deleted(
         &self,
         listener: &ListenerAccess,
         attempt: &ConnectAttempt<'_>,
         verdict: &Verdict,
+        witness: &Witness<'_>,
     ) -> Result<(), AuthError> {
         if self.credentials.deletions().is_empty() {
             return Ok(());
         }
         let search = Search { judge: self, listener, attempt: *attempt, tenant: verdict.tenant() };
-        let own = verdict.credential.as_deref().filter(|_| verdict.provider != ANONYMOUS);
+        let own = verdict.credential.as_ref().filter(|_| verdict.provider != ANONYMOUS);
         let passed = match (verdict.provider, own) {
             (X509, Some(own)) => search.passed_by_certificate(own),
-            (BASIC, Some(own)) if own.password_hash().is_none() => {
-                search.passed_by_names(Some(own))
-            }
-            (ANONYMOUS, _) => search.passed_by_names(None),
+            (BASIC | ANONYMOUS, _) => search.passed_by_names(own.map(Arc::as_ref)),
             _ => return Ok(()),
         };
-        if passed.iter().all(|it| it.permits(verdict.tenant(), own, verdict.credential.as_deref()))
-        {
-            return Ok(());
+        for deleted in passed {
+            if deleted.permits(
+                verdict.tenant(),
+                own.map(Arc::as_ref),
+                verdict.credential.as_deref(),
+            ) {
+                continue;
+            }
+            // Another password has always led on to the next credential.
+            if let Some((holder, own)) = deleted.password_holder().zip(own) {
+                let is_former = witness.has_former_password(&self.passwords, attempt, holder, own);
+                if !is_former.await.map_err(|Busy| AuthError::busy())? {
+                    continue;
+                }
+            }
+            return Err(match attempt.username.filter(|name| !name.is_empty()) {
+                Some(_) => AuthError::new(ReasonCode::BadUserNameOrPassword, DELETED),
+                None => AuthError::denied(DELETED),
+            });
         }
-        Err(match attempt.username.filter(|name| !name.is_empty()) {
-            Some(_) => AuthError::new(ReasonCode::BadUserNameOrPassword, DELETED),
-            None => AuthError::denied(DELETED),
-        })
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Judge, Verdict};
 use crate::credentials::changes::Changes;
-use crate::credentials::credential::Credential;
+use crate::credentials::credential::{Credential, CredentialValue};
 use crate::credentials::identity::{
     AuthError, ConnectAttempt, Grant, Identity, PeerIdentity, ScramLogin,
 };
@@ -105,7 +105,20 @@ fn is_same(verdict: &Verdict, grant: Option<&Grant>) -> bool {
     verdict.provider == grant.map_or(ANONYMOUS, Grant::provider)
         && verdict.tenant() == grant.and_then(Grant::tenant_name)
         && match (&verdict.credential, &credential) {
-            (Some(now), Some(then)) => now == then || now.keeps_connections_of(then),
+            (Some(now), Some(then)) => {
+                now == then || now.keeps_connections_of(then) || is_twin(now, then)
+            }
             (now, then) => now.is_none() && then.is_none(),
         }
+}
+
+/// Whether both credentials give the same access, as while a password is replaced. It then does not
+/// matter whether the client also has the password of the newer one.
+fn is_twin(now: &Credential, then: &Credential) -> bool {
+    let (CredentialValue::Basic(a), CredentialValue::Basic(b)) = (&now.value, &then.value) else {
+        return false;
+    };
+    now.id != then.id
+        && (now.client_type, now.tenant()) == (then.client_type, then.tenant())
+        && (&a.username, &a.rules) == (&b.username, &b.rules)
 }

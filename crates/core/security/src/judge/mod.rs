@@ -139,7 +139,7 @@ impl Judge {
             let verdict = identified.and_then(|verdict| self.place(attempt, verdict));
             self.check_blocks(attempt, connect.username, verdict.as_ref().ok())?;
             let verdict = verdict?;
-            self.check_deleted(listener, named, &verdict)?;
+            self.check_deleted(listener, named, &verdict, witness).await?;
             self.check_reserved(listener, attempt, &verdict)?;
             if verdict.membership.tenant.as_ref().is_some_and(|tenant| !tenant.is_active()) {
                 let error = AuthError::denied("the tenant is suspended").because(Cause::Suspended);

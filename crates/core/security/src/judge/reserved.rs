@@ -1,7 +1,7 @@
 //! A client ID that a credential names is reserved for it.
 //!
 //! The reservation is for the credential's identity, so a second credential for the same user name
-//! can use the ID too. That is how a password is replaced without a gap.
+//! can use the ID too, if it has a password. That is how a password is replaced without a gap.
 
 use std::sync::Arc;
 
@@ -40,11 +40,21 @@ impl Judge {
             let named = self.credentials.naming(owner, attempt.client_id).into_iter();
             holders.extend(named.filter(|it| owner == tenant || it.realm == listener.realm));
         }
-        if holders.is_empty() || holders.iter().any(|it| owner_of(it) == verdict.identity.owner) {
+        let is_for_client = |holder: &Arc<Credential>| match &verdict.credential {
+            Some(own) if verdict.provider == BASIC && own.password_hash().is_none() => {
+                own.id == holder.id
+            }
+            _ => owner_of(holder) == verdict.identity.owner,
+        };
+        if holders.is_empty() || holders.iter().any(is_for_client) {
             return Ok(());
         }
         let error = AuthError::denied("the client ID is reserved for another credential");
         Err(self.memberships.attribute(error, tenant))
+    }
+
+    pub(crate) fn is_reserved(&self, tenant: Option<&str>, own_id: &str) -> bool {
+        !self.credentials.naming(tenant, own_id).is_empty()
     }
 
     /// Whether the client's ID is reserved for it, and not for `other`, the owner of a session.

@@ -8,6 +8,7 @@ pub(crate) mod keyed_hashes;
 pub(crate) mod login_key;
 pub(crate) mod pbkdf2_hash;
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -152,9 +153,16 @@ impl Passwords {
     }
 
     /// Deletes all keyed hashes if fast logins are off. Otherwise, deletes those without a
-    /// credential, which remain if a login coincides with the credential's deletion.
+    /// credential or its record, which remain if a login coincides with the credential's deletion.
     pub(crate) fn delete_unused_keyed_hashes(&self, is_on: bool, credentials: &CredentialStore) {
-        let is_used = |id: &str| id.starts_with(DATABASE_PREFIX) || credentials.get(id).is_some();
+        let records = credentials.deletions().all();
+        let of_records: HashSet<&str> =
+            records.iter().filter_map(|it| Some(&**it.keyed_hash_id()?)).collect();
+        let is_used = |id: &str| {
+            id.starts_with(DATABASE_PREFIX)
+                || credentials.get(id).is_some()
+                || of_records.contains(id)
+        };
         let rows = self.keyed_hashes.tombstones(|id| is_on && is_used(id));
         put_cache_rows(&*self.tables, &rows);
     }

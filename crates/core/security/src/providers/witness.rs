@@ -45,6 +45,11 @@ pub(crate) trait Record: Sync {
     /// Asked only about credentials that have a password.
     fn has_password_of(&self, credential: &Credential) -> bool;
 
+    /// The same for the password of a deleted credential.
+    fn has_former_password(&self, holder: &Credential) -> bool {
+        self.has_password_of(holder)
+    }
+
     /// Asked only about providers that do not use stored credentials. `configuration` identifies the
     /// present one of the provider.
     fn answer_of(
@@ -73,6 +78,22 @@ impl Witness<'_> {
             Self::Client(checks) => checks.into_inner().into(),
             Self::Record(_) => Box::default(),
         }
+    }
+
+    /// Whether a client of `own` also has the password of a deleted credential.
+    pub(crate) async fn has_former_password(
+        &self,
+        passwords: &Passwords,
+        attempt: &ConnectAttempt<'_>,
+        holder: Arc<Credential>,
+        own: &Arc<Credential>,
+    ) -> Result<bool, Busy> {
+        if let Self::Record(record) = self {
+            return Ok(record.has_former_password(&holder));
+        }
+        let candidates = [holder, Arc::clone(own)];
+        let first = self.first_with_password(passwords, attempt, &candidates).await?;
+        Ok(first.is_none_or(|it| it.id != own.id))
     }
 
     /// Returns the first of `candidates` that has the client's password, or requires none.

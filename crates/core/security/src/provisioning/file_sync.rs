@@ -98,19 +98,20 @@ impl CredentialsFile {
             deleted = removed.len(),
             "loaded the credentials file"
         );
-        Ok(self.warn_about_missing_tenants(&entries))
-    }
-
-    /// This is no error, because a new broker reads the file before anybody can create a tenant.
-    fn warn_about_missing_tenants(&self, entries: &[Entry]) -> Vec<String> {
-        let names = BTreeSet::from_iter(entries.iter().filter_map(|entry| entry.draft.tenant()));
-        let missing = names.into_iter().filter_map(|name| self.editor.missing_tenant(name));
-        let describe = |text| format!("credentials file: {text}, so its clients are refused");
-        let warnings = Vec::from_iter(missing.take(MISSING_TENANTS).map(describe));
+        let mut warnings = self.missing_tenants(&entries);
+        warnings.extend(gaps(&entries));
         for warning in &warnings {
             tracing::warn!("{warning}");
         }
-        warnings
+        Ok(warnings)
+    }
+
+    /// This is no error, because a new broker reads the file before anybody can create a tenant.
+    fn missing_tenants(&self, entries: &[Entry]) -> Vec<String> {
+        let names = BTreeSet::from_iter(entries.iter().filter_map(|entry| entry.draft.tenant()));
+        let missing = names.into_iter().filter_map(|name| self.editor.missing_tenant(name));
+        let describe = |text| format!("credentials file: {text}, so its clients are refused");
+        missing.take(MISSING_TENANTS).map(describe).collect()
     }
 
     fn stored_for(&self, Entry { draft, .. }: &Entry) -> Option<Arc<Credential>> {
@@ -291,6 +292,17 @@ impl CredentialsFile {
             }
         }
     }
+}
+
+/// Warns of entries that mean more than the same text would in a new one.
+fn gaps(entries: &[Entry]) -> Option<String> {
+    let stored = entries.iter().filter_map(|entry| entry.verified.as_ref());
+    let mut with_gaps = stored.filter(|it| it.value.has_gaps());
+    let (name, more) = (&with_gaps.next()?.name, with_gaps.count());
+    Some(format!(
+        "credentials file: the entry {name:?} and {more} more have only one list of rules, and keep \
+         all topics for the other operation until their rules change; add the other list"
+    ))
 }
 
 /// Combines plain passwords, each with the hash or key that its credential stores.

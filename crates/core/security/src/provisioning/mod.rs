@@ -280,14 +280,19 @@ impl CredentialEditor {
     }
 
     async fn delete_credentials(&self, credentials: &[Arc<Credential>]) -> Result<(), ManageError> {
-        let record =
-            |it: &Arc<Credential>| Deletion::row(it, self.check_tenant(it.tenant()).is_ok());
         for part in credentials.chunks(DELETIONS_PER_WRITE) {
-            // The record comes first, so that no client connects between the two.
-            let mut rows: Vec<Row> = part.iter().filter_map(record).collect();
-            rows.extend(
-                part.iter().flat_map(|it| [it.tombstone(), keyed_hashes::tombstone(&it.id)]),
-            );
+            let mut rows = Vec::new();
+            for credential in part {
+                let has_tenant = self.check_tenant(credential.tenant()).is_ok();
+                let record = Deletion::of(credential);
+                let record = record.map(|it| if has_tenant { it } else { it.anonymized() });
+                // The record comes first, so that no client connects between the two.
+                rows.extend(record.as_ref().map(Deletion::row));
+                rows.push(credential.tombstone());
+                if record.is_none_or(|it| it.keyed_hash_id().is_none()) {
+                    rows.push(keyed_hashes::tombstone(&credential.id));
+                }
+            }
             self.writes.store(rows).await?;
         }
         self.apply_credential_changes().await;
@@ -296,8 +301,20 @@ impl CredentialEditor {
 
     /// Deletes the records of deleted credentials. Their clients then count as strangers.
     pub async fn clear_deletions(&self, records: &[Arc<Deletion>]) -> Result<(), ManageError> {
+        self.strip_deletions(records, Deletion::tombstone).await
+    }
+
+    /// Stores a row in place of each record, and deletes the record's keyed hash.
+    async fn strip_deletions(
+        &self,
+        records: &[Arc<Deletion>],
+        row: fn(&Deletion) -> Row,
+    ) -> Result<(), ManageError> {
         for part in records.chunks(DELETIONS_PER_WRITE) {
-            self.writes.store(part.iter().map(|it| it.tombstone()).collect()).await?;
+            let ids = part.iter().filter_map(|it| it.keyed_hash_id());
+            let rows =
+                part.iter().map(|it| row(it)).chain(ids.map(|id| keyed_hashes::tombstone(id)));
+            self.writes.store(rows.collect()).await?;
         }
         Ok(())
     }
@@ -364,15 +381,9 @@ impl CredentialEditor {
 
     pub(crate) async fn delete_all_of(&self, tenant: Option<&str>) -> Result<(), ManageError> {
         self.delete_credentials(&self.credentials.all_of(tenant)).await?;
-        // The tenant's earlier deletions lose their names too.
-        let records = self.credentials.deletions().all();
-        let of_tenant = records.iter().filter(|it| it.tenant() == tenant);
-        for part in
-            Vec::from_iter(of_tenant.filter_map(|it| it.nameless_row())).chunks(DELETIONS_PER_WRITE)
-        {
-            self.writes.store(part.to_vec()).await?;
-        }
-        Ok(())
+        let mut earlier = self.credentials.deletions().all();
+        earlier.retain(|it| it.tenant() == tenant && it.name.is_some());
+        self.strip_deletions(&earlier, |it| it.anonymized().row()).await
     }
 
     /// Applies changed credentials to existing connections. Compiling their rules can be slow, so

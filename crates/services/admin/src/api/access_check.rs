@@ -110,12 +110,12 @@ async fn check(
     let client_id =
         tenant.as_ref().map_or(Mount::root(), |it| it.mount()).client_id(&body.client_id);
     let client_id = client_id.as_str();
-    let session = api.sessions.views().view(client_id).await;
+    let any_session = api.sessions.views().view(client_id).await;
     let given = body.username.as_deref().filter(|name| !name.is_empty());
     let has_service = api.security.config().topic_service.is_some();
     let is_from_database =
         |it: &SessionView| it.provider.as_deref() == Some(Configurable::Database.name());
-    let session = session.as_ref().filter(|session| {
+    let session = any_session.as_ref().filter(|session| {
         (has_service || is_from_database(session))
             && (given.is_none() || given == session.username.as_deref())
     });
@@ -145,8 +145,24 @@ async fn check(
         };
         answer = refused(answer, explanation);
     }
+    if let Some((session, owner)) = any_session.as_ref().zip(answer.session_owner.take())
+        && keeps_out(&api, session, &owner).await
+    {
+        let explanation = "The client cannot connect: its session belongs to another user.";
+        answer = refused(answer, explanation.into());
+    }
     answer.explanation.insert_str(0, &preface);
     Ok(Json(answer.into()))
+}
+
+/// Whether the session has another owner, and is connected or holds something.
+async fn keeps_out(api: &Api, session: &SessionView, owner: &str) -> bool {
+    let has_will = async {
+        let state = api.sessions.inspector().delivery_state(session.client_id.as_str()).await;
+        state.is_some_and(|it| it.state.will.is_some())
+    };
+    let is_in_use = session.connected || session.subscriptions > 0 || session.lag > Some(0);
+    session.owner.as_deref().is_some_and(|it| it != owner) && (is_in_use || has_will.await)
 }
 
 fn own_topic(mount: &Mount, global: &str) -> Result<String, ApiError> {

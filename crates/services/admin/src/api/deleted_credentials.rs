@@ -59,8 +59,7 @@ struct ClearedRecords {
 }
 
 /// Lists the records of deleted credentials. A record keeps the credential's clients from returning
-/// with more access: anonymously, with a less specific certificate credential, or with one that has no
-/// password.
+/// with more access: anonymously, or with a less specific credential.
 #[utoipa::path(get, path = "/api/deleted-credentials", tag = "credentials",
     params(PageParams, OfTenant),
     responses((status = 200, body = PageData<DeletedCredential>), (status = 400, body = ErrorBody)))]
