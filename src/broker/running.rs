@@ -115,7 +115,7 @@ impl Broker {
             None => {}
         }
         let access_is_loaded = CancellationToken::new();
-        let started = loaded.start(access_is_loaded.clone().cancelled_owned());
+        let started = loaded.start_with_timers_after(access_is_loaded.clone().cancelled_owned());
         let node = engine.unless_fenced(started).await??;
         let services = engine.services(&config);
         let events = Arc::clone(node.sessions().history());

@@ -74,7 +74,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     let node_config = config.clone();
     let loaded =
         tokio::task::spawn_blocking(move || Node::load(&node_config, &stores, None)).await??;
-    engine.unless_fenced(loaded.start(std::future::ready(()))).await??.stop(STOP_TIMEOUT).await;
+    engine.unless_fenced(loaded.start()).await??.stop(STOP_TIMEOUT).await;
     engine.stop(STOP_TIMEOUT, |_| {}).await?;
     open_storage().await
 }

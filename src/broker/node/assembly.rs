@@ -251,8 +251,13 @@ impl LoadedNode {
         self.incomplete_marker.incomplete()
     }
 
-    /// Starts all tasks. No Will is published before `access_is_loaded` completes.
-    pub async fn start(
+    /// Starts all tasks.
+    pub async fn start(self) -> Result<Node, StorageError> {
+        self.start_with_timers_after(std::future::ready(())).await
+    }
+
+    /// Like [`Self::start`], but publishes no Will before `access_is_loaded` completes.
+    pub(crate) async fn start_with_timers_after(
         self,
         access_is_loaded: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Node, StorageError> {

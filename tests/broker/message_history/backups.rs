@@ -80,7 +80,7 @@ fn no_reader_returns_a_blank(broker: &Broker, integration: &str) {
     assert_eq!(topics(&admin), ["private/for/sleeper", "public/for/sleeper"]);
     admin.post(&format!("{integration}/rewind"), &json!({ "since": 1 })).ok();
     broker.eventually("the rewind skips the others", |_| {
-        let status = admin.get(&integration).ok()["status"].take();
+        let status = admin.get(integration).ok()["status"].take();
         status["sent"] == 2 && status["skipped"] == 6
     });
 }

@@ -125,7 +125,8 @@ const ACTIONS: [Field<fn(bool, u8) -> bool>; 5] = [
     ("{publish, [{qos, 1}]}", false, |is_publish, qos| is_publish && qos == 1),
     ("{subscribe, [{qos, 1}]}", false, |is_publish, qos| !is_publish && qos == 1),
 ];
-const FILTERS: [Field<fn(Peer, &str) -> bool>; 12] = [
+type MatchesTopic = fn(Peer, &str) -> bool;
+const FILTERS: [Field<MatchesTopic>; 12] = [
     ("all", true, |_, _| true),
     (r##"["#"]"##, true, |_, topic| !topic.starts_with('$')),
     (r##"["t/#"]"##, true, |_, topic| topic.starts_with("t/")),

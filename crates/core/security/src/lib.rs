@@ -81,6 +81,7 @@ pub use blocks::Blocks;
 pub use blocks::list::{Block, BlockList, BlockType, MatchTarget};
 pub use client_selector::{ClientMatcher, ClientSelector};
 pub use config::{Config, FastLogin};
+pub use credentials::certificate::ClientCertificate;
 pub use credentials::changed_clients::ChangedClients;
 pub use credentials::changes::{Changes, PendingChanges};
 pub use credentials::credential::{
@@ -89,8 +90,7 @@ pub use credentials::credential::{
 };
 pub use credentials::deletions::{Deletion, Deletions};
 pub use credentials::identity::{
-    AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
-    owner_of_user,
+    AuthError, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate, owner_of_user,
 };
 pub use credentials::store::CredentialStore;
 pub use durable_put::put_cache_rows;

@@ -6,8 +6,8 @@ use std::collections::HashSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::certificate::ClientCertificate;
 use super::credential::{Credential, CredentialKey};
-use super::identity::ClientCertificate;
 
 /// With more names than this, all logins count as affected.
 const NAMES: usize = 100_000;

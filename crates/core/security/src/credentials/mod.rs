@@ -1,5 +1,6 @@
 //! The stored credentials, and the grants of the clients that have logged in.
 
+pub(crate) mod certificate;
 pub(crate) mod changed_clients;
 pub(crate) mod changes;
 pub(crate) mod credential;

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::outage::UNUSABLE;
 use crate::config::Config;
-use crate::credentials::identity::{ClientCertificate, ConnectAttempt, PeerIdentity};
+use crate::credentials::certificate::ClientCertificate;
+use crate::credentials::identity::{ConnectAttempt, PeerIdentity};
 use crate::credentials::store::CredentialStore;
 use crate::errors::ManageError;
 use crate::passwords::Passwords;

@@ -9,7 +9,8 @@ use sluice_storage::{decode_row, encode_row};
 use sluice_telemetry::{ListenerId, ListenerKind};
 use sluice_tls::Lineage;
 
-use crate::credentials::identity::{ClientCertificate, Grant, PeerIdentity, ScramLogin};
+use crate::credentials::certificate::ClientCertificate;
+use crate::credentials::identity::{Grant, PeerIdentity, ScramLogin};
 use crate::json_row;
 use crate::judge::evidence::Evidence;
 use crate::providers::{ANONYMOUS, database};
