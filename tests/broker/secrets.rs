@@ -1,10 +1,11 @@
 //! Plants a marked value in every kind of secret, and searches every output for the marks.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -226,6 +227,7 @@ fn cut_a_publish_at_every_byte(broker: &Broker) {
         let publish = wire::publish(level, QOS_0, "t", 0, &[], vec![b'.'; connect.len()]);
         for cut in 0..=publish.len() {
             let mut socket = TcpStream::connect(broker.address()).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket.write_all(&[&connect, &publish[..cut], &connect].concat()).unwrap();
             socket.shutdown(Shutdown::Write).unwrap();
             drop(socket.read_to_end(&mut Vec::new()));
@@ -283,22 +285,26 @@ fn urls(path: &str, operation: &Value, ids: &[String]) -> Vec<String> {
 }
 
 /// A response up to its end, or up to the first event of a stream.
-fn get(caller: &Operator, url: &str, cause_event: impl FnOnce()) -> String {
+fn get(caller: &Operator, url: &str, cause_event: &mut dyn FnMut()) -> String {
     let mut stream = TcpStream::connect(caller.address).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let token = caller.token.as_ref().map(|token| format!("Authorization: Bearer {token}\r\n"));
     write!(stream, "GET {url} HTTP/1.0\r\n{}\r\n", token.unwrap_or_default()).unwrap();
-    let (mut response, mut cause_event) = (String::new(), Some(cause_event));
-    for line in BufReader::new(stream).lines().map(Result::unwrap) {
-        if let Some(cause) = cause_event.take_if(|_| line.contains("text/event-stream")) {
-            cause();
-        }
-        response.extend([&line, "\n"]);
-        if line.starts_with("data:") {
-            break;
+    let (mut stream, mut bytes) = (BufReader::new(stream), Vec::new());
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let read = stream.read_until(b'\n', &mut bytes).map_err(|error| error.kind());
+        let response = String::from_utf8_lossy(&bytes);
+        assert!(Instant::now() < deadline, "{url}: {response}");
+        match read {
+            Ok(0) => return response.into(),
+            Ok(_) if response.contains("\ndata:") => return response.into(),
+            Ok(_) => {}
+            // In a cluster, a live stream gets messages only some time after its headers.
+            Err(ErrorKind::WouldBlock) if response.contains("text/event-stream") => cause_event(),
+            Err(kind) => assert_eq!(kind, ErrorKind::WouldBlock, "{url}"),
         }
     }
-    response
 }
 
 /// Sends a request to each operation of the OpenAPI document for which `is_wanted` returns true,
