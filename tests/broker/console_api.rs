@@ -464,11 +464,8 @@ fn settings_and_the_log_level_are_shown() {
     let set = |level: &str| {
         operator.request("PUT", "/api/log-level", Some(&json!({ "level": level }).to_string()))
     };
-    assert_eq!(
-        set("info,sluice_server::session=debug").ok()["level"],
-        "info,sluice_server::session=debug"
-    );
-    assert_eq!(operator.get("/api/log-level").ok()["level"], "info,sluice_server::session=debug");
+    assert_eq!(set("info,sluice_session=debug").ok()["level"], "info,sluice_session=debug");
+    assert_eq!(operator.get("/api/log-level").ok()["level"], "info,sluice_session=debug");
     set("sluice=loud").refused(400);
     assert!(operator.get("/api/certificates").ok()["data"].is_array());
 }

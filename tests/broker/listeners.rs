@@ -127,7 +127,7 @@ fn all_listeners_support_the_proxy_protocol() {
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
         .env("SECURITY_ALLOW_ANONYMOUS", true)
         .allow_log("anonymous access")
-        .env("RUST_LOG", "info,sluice_server::session=debug");
+        .env("RUST_LOG", "info,sluice_session=debug");
     let listeners = Listeners::start(start);
     let version_1 = b"PROXY TCP4 192.0.2.7 10.0.0.1 56789 1883\r\n".to_vec();
     let version_2 = proxy_v2(0x21, &[192, 0, 2, 8, 10, 0, 0, 1, 0, 9, 7, 91]);

@@ -23,7 +23,6 @@ pub mod fail_point;
 mod full_queue;
 mod listener_id;
 mod listeners;
-mod log_aliases;
 mod logging;
 pub mod metrics;
 mod named_values;

@@ -21,8 +21,6 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::log_aliases;
-
 /// The filter if `RUST_LOG` is not set. fjall, the database of embedded storage, logs details about
 /// its files at the level INFO.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
@@ -321,11 +319,10 @@ fn parse_filter(value: &str) -> Result<Targets, LoggingError> {
     }
     // rustls warns about invalid handshakes, so any client could fill the log.
     let rustls = if directives.contains("rustls") { "" } else { ",rustls=error" };
-    let mut parts = vec![format!("{directives}{rustls}")];
-    parts.extend(log_aliases::expand(directives));
-    let mut filter: Targets = parts.join(",").parse().map_err(|error: ParseError| {
-        LoggingError::Filter { value: value.to_owned(), error: error.to_string() }
-    })?;
+    let mut filter: Targets =
+        format!("{directives}{rustls}").parse().map_err(|error: ParseError| {
+            LoggingError::Filter { value: value.to_owned(), error: error.to_string() }
+        })?;
     for library in VERBOSE_LIBRARIES {
         let is_named = filter.iter().any(|(target, _)| target == library);
         if !is_named && filter.default_level() > Some(LevelFilter::WARN) {
@@ -457,50 +454,11 @@ mod tests {
     }
 
     #[test]
-    fn released_module_paths_select_the_same_lines() {
-        let modules = [
-            ("sluice::admin", "sluice_admin::server"),
-            ("sluice_routing::deliver", "sluice_routing::output::local"),
-            ("sluice_routing::queue_writer", "sluice_routing::output::queue_writer"),
-            ("sluice_server::integrations", "sluice_server::integrations::supervisor"),
-            ("sluice_server::listener::bind", "sluice_listener::bind"),
-            ("sluice_server::listener::tls::reload", "sluice_listener::tls::reload"),
-            ("sluice_server::session::handshake", "sluice_session::connection::handshake"),
-            ("sluice_server::session::wills", "sluice_session::lifecycle::wills"),
-        ];
-        for filter in [
-            "sluice_server",
-            "info,sluice_server::session=debug",
-            "info,sluice_server::listener::tls=trace,sluice::admin=debug",
-            "debug,sluice_server::sess=off",
-            "sluice=debug,sluice_server=warn,sluice_routing::deliver=off",
-            "sluice_server::session::wills=debug,sluice_server::session=off,sluice_server=debug",
-            "sluice_server=debug,sluice_server=info",
-            "sluice_server::session[{client_id}]=debug",
-        ] {
-            let literal: Targets = filter.parse().unwrap();
-            for (released, module) in modules {
-                let expected = literal.would_enable(released, &tracing::Level::DEBUG);
-                assert_eq!(selects_debug(filter, module), expected, "{filter}: {module}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_real_module_path_overrides_a_released_one() {
-        let filter = "sluice_session::lifecycle=debug,sluice_listener=off,sluice_server=info,\
-                      sluice_server::listener::bind=debug";
-        assert!(selects_debug(filter, "sluice_session::lifecycle::wills"));
-        assert!(!selects_debug(filter, "sluice_session::connection::handshake"));
-        assert!(!selects_debug(filter, "sluice_listener::bind"));
-    }
-
-    #[test]
     fn a_misspelled_level_is_an_error() {
         for invalid in ["warning", "inof,sluice=debug"] {
             assert!(parse_filter(invalid).is_err(), "{invalid}");
         }
-        for valid in ["WARN", "off", "sluice", "info,sluice_server::session", "fjall=trace"] {
+        for valid in ["WARN", "off", "sluice", "info,sluice_session::claim", "fjall=trace"] {
             assert!(parse_filter(valid).is_ok(), "{valid}");
         }
     }
