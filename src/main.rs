@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
-use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use sluice::broker;
 use sluice::config::{self, Config, LoadedConfig};
@@ -49,11 +49,6 @@ struct ConfigArgs {
     file: Option<PathBuf>,
 }
 
-/// A `--config` without effect, for commands that have always accepted it.
-fn ignored_config() -> Arg {
-    Arg::new("ignored-config").long("config").value_name("FILE").global(true).hide(true)
-}
-
 #[derive(Subcommand)]
 enum Command {
     /// Run the broker (default).
@@ -73,7 +68,6 @@ enum Command {
     /// Monitor and control a local or remote broker through its REST API.
     Ctl(Box<CtlArgs>),
     /// Put load on any MQTT broker, measure its performance, and check that no message is lost.
-    #[command(arg = ignored_config())]
     Bench(Box<BenchArgs>),
     /// Check whether any MQTT broker loses messages while you restart or kill its nodes. The exit
     /// code is 1 if it violates the chosen QoS, and 2 if it could not be judged.
@@ -82,7 +76,6 @@ enum Command {
     Import(ImportArgs),
     /// Show or sign a plan: an optional license file that limits throughput and sessions, for
     /// operators who run Sluice for customers.
-    #[command(arg = ignored_config())]
     Plan(PlanArgs),
     /// Make a backup of a running broker, or check an existing one.
     Backup(BackupArgs),

@@ -168,12 +168,3 @@ fn the_names_of_every_release_still_exist() {
         assert!(missing.is_empty(), "missing since {}:\n{}", file.display(), missing.join("\n"));
     }
 }
-
-#[test]
-fn bench_and_plan_accept_a_configuration_file() {
-    for words in [&["bench"][..], &["plan"], &["plan", "inspect"], &["plan", "sign"]] {
-        let mut command = Command::new(PROGRAM);
-        let output = command.args(words).args(["--config", "my.yml", "--help"]).output().unwrap();
-        assert!(output.status.success(), "{words:?}: {}", text(&output));
-    }
-}

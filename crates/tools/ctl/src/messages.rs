@@ -28,7 +28,6 @@ pub(crate) struct MessagesArgs {
 #[derive(Debug, Subcommand)]
 enum MessagesCommand {
     /// List past messages, newest first. This is the default.
-    #[command(alias = "list")]
     Search(SearchArgs),
     /// Print all matching messages as JSON Lines, oldest first.
     Export(Selection),

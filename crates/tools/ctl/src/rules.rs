@@ -60,7 +60,7 @@ pub(crate) enum RulesCommand {
     Test {
         topic: String,
         /// The value of ${clientid}.
-        #[arg(long, alias = "client")]
+        #[arg(long)]
         client_id: Option<String>,
         /// The value of ${username}.
         #[arg(long)]
@@ -89,7 +89,6 @@ pub(crate) enum NewRule {
     /// Add the user properties $clientid, $client_username and $timestamp to messages.
     Sender { topic_filter: String },
     /// Let clients replay the past messages of some topics.
-    #[command(alias = "stream")]
     Streams { name: String, topic_filter: String },
     /// Subscribe each client when it connects.
     AutoSubscribe {

@@ -62,7 +62,7 @@ pub struct BenchArgs {
     #[arg(default_value_if("pattern", "fleet", "1"))]
     pub window: u16,
     /// MQTT version: 4 for MQTT 3.1.1, or 5.
-    #[arg(long = "mqtt-version", alias = "v", default_value_t = 4, value_parser = clap::value_parser!(u8).range(4..=5))]
+    #[arg(long = "mqtt-version", default_value_t = 4, value_parser = clap::value_parser!(u8).range(4..=5))]
     #[arg(default_value_if("pattern", "fleet", "5"))]
     pub version: u8,
     /// Use persistent sessions for subscribers and idle connections. They are deleted after the
