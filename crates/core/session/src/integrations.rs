@@ -111,17 +111,6 @@ impl IntegrationSessions {
         &self.rules
     }
 
-    /// The name of a live node that runs release bfd615f7, if there is one.
-    pub fn node_of_earlier_release(&self) -> Option<String> {
-        let members = self.peers.as_ref()?.members();
-        members.alive().find(|(_, member)| !member.run.knows_bursts()).map(|(name, _)| name.into())
-    }
-
-    /// A live node that runs release 0.2.0, or an earlier one.
-    pub fn node_of_release_0_2(&self) -> Option<String> {
-        self.peers.as_ref()?.node_of_release_0_2()
-    }
-
     pub fn journal(&self) -> &Journal {
         &self.journal
     }

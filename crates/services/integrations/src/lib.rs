@@ -17,6 +17,7 @@ mod arithmetic;
 mod batch;
 mod config_reader;
 mod credentials;
+mod decoded_fields;
 mod expression;
 mod feed;
 mod file;
@@ -29,7 +30,6 @@ mod json;
 mod kafka;
 mod message;
 mod mqtt;
-mod new_features;
 mod outcome;
 mod output;
 #[cfg(feature = "postgresql")]
@@ -55,6 +55,7 @@ use republish::RepublishTarget;
 pub use credentials::{
     hide_private_settings, hide_secrets, keep_secrets, secrets, unreplaced_secrets,
 };
+pub use decoded_fields::{decoded_paths, field_paths, reads_decoded};
 pub use expression::FieldPath;
 pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_source};
 pub use http::without_response_body;
@@ -62,7 +63,6 @@ pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, 
 pub use json::parse as parse_json;
 pub use message::{Decoder, JsonNames, Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
-pub use new_features::{decoded_paths, field_paths, new_feature, new_since_0_2, reads_decoded};
 pub use outcome::{BoxFuture, FieldError, Outcome, TRIGGER_FAILED, TemporaryError};
 pub use target::{ExclusiveResource, IsStopped, Target, TargetRestrictions};
 

@@ -10,7 +10,7 @@ use crate::expression::{Expression, ExpressionContext};
 use crate::format::Format;
 use crate::template::{Escape, Template};
 
-pub(crate) const TOPIC: &str = "clientConfiguration.topicName";
+const TOPIC: &str = "clientConfiguration.topicName";
 
 /// The names of the settings.
 pub(crate) struct Keys {

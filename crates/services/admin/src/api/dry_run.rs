@@ -180,7 +180,6 @@ impl DryRun<'_> {
 
     fn delete(&mut self, kind: &str, id: &str) -> Result<(), ApiError> {
         match kind {
-            "tenants" => tenants::refuse_earlier_release(self.api)?,
             "groups" => self.api.sessions.shares().check_delete(id)?,
             "integrations" => self.integrations.retain(|old| old.id != id),
             _ => {}

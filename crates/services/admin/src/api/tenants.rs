@@ -146,13 +146,6 @@ fn find(api: &Api, name: &str) -> Result<Arc<Tenant>, ApiError> {
     api.security.tenants().get(name).ok_or_else(|| ApiError::not_found("tenant"))
 }
 
-/// Such a node would neither protect a tenant's client IDs nor take part in a deletion.
-pub(super) fn refuse_earlier_release(api: &Api) -> Result<(), ApiError> {
-    api.sessions.integrations().node_of_earlier_release().map_or(Ok(()), |node| {
-        Err(conflict(format!("node {node} runs a release without tenants: upgrade it first")))
-    })
-}
-
 /// For the audit log, such as `acme (connections 10, sessions 20)`.
 fn with_quotas(name: &str, quotas: Quotas) -> String {
     let quotas = serde_json::to_value(quotas).unwrap_or_default();
@@ -214,7 +207,6 @@ pub(super) async fn check_new(
 ) -> Result<(TenantName, bool), ApiError> {
     let name = TenantName::new(&name).map_err(|error| ApiError::invalid(error.to_string()))?;
     api.security.tenants().check_new(&name)?;
-    refuse_earlier_release(api)?;
     if clock::wall_ms() < api.erasures().of_tenant(name.as_str()) {
         return Err(conflict(format!(
             "the clock was set back since {name} was deleted, so the new tenant's messages would \
@@ -364,7 +356,6 @@ async fn delete(
     administrator: Administrator,
     Path(name): Path<String>,
 ) -> Result<(StatusCode, Json<TenantView>), ApiError> {
-    refuse_earlier_release(&api)?;
     let tenant = set_state(&api, &administrator, &name, TenantState::Deleting).await?;
     Ok((StatusCode::ACCEPTED, tenant))
 }

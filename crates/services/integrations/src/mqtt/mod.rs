@@ -46,7 +46,7 @@ use self::notices::Notices;
 use self::outage::OutagePolicy;
 use self::receiver::Receiver;
 use self::remote::RemoteBroker;
-pub(crate) use self::remote::{OTHER_ADDRESSES, remote_sessions};
+pub(crate) use self::remote::remote_sessions;
 use self::retained::RetainedSync;
 use self::sender::Sender;
 use self::state::StateTopic;

@@ -256,7 +256,6 @@ impl Receiver {
         };
         match converted {
             Ok(message) => Ok(message.map(|message| self.converter.mark_received(message))),
-            // Release 0.2.0 would send such a letter to the other broker, but cannot run this bridge.
             Err(reason) if self.topics.reshapes_received() => {
                 Err(Box::new((unchanged(publish, publish.topic.to_owned()), reason)))
             }

@@ -21,7 +21,7 @@ pub(super) const CLIENT_ID: &str = "clientConfiguration.clientId";
 pub(super) const HOST: &str = "clientConfiguration.host";
 pub(super) const VERSION: &str = "clientConfiguration.mqttVersion";
 pub(super) const SINGLE_CONNECTION: &str = "clientConfiguration.singleConnection";
-pub(crate) const OTHER_ADDRESSES: &str = "clientConfiguration.otherAddresses";
+const OTHER_ADDRESSES: &str = "clientConfiguration.otherAddresses";
 const VERIFY_NAME: &str = "clientConfiguration.verifyHostName";
 const ALPN: &str = "clientConfiguration.alpn";
 

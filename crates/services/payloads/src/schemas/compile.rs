@@ -12,7 +12,7 @@ use super::reduce::Reducer;
 use super::text;
 
 const MAX_FILES: usize = 64;
-/// A schema is one table row. Release 0.2.0 cannot compile a larger one.
+/// A schema is one table row.
 const MAX_BYTES: usize = 256 << 10;
 const MAX_NAME_BYTES: usize = 200;
 /// Only the pages that the compiler touches consume memory.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use sluice_integrations::{
     Message, Outcome, Starts, Target, TargetRestrictions, decoded_paths, field_paths, is_source,
-    new_feature, new_since_0_2, secrets,
+    secrets,
 };
 use sluice_payloads::{FieldNames, Payloads};
 use sluice_session::{IntegrationSessions, Sessions};
@@ -282,19 +282,7 @@ impl Integrations {
         draft: Draft,
         all: &[Integration],
     ) -> Result<ValidatedDraft, IntegrationError> {
-        let valid = validate_among(draft, all, &self.store, self.targets.restrictions())?;
-        let Integration { r#type, configuration, .. } = &valid.integration;
-        let of_preview = self.sessions.node_of_earlier_release();
-        let of_preview =
-            of_preview.and_then(|node| Some((node, new_feature(r#type, configuration)?)));
-        let of_0_2 = self.sessions.node_of_release_0_2();
-        let of_0_2 =
-            of_0_2.and_then(|node| Some((node, new_since_0_2(r#type, configuration)?.into())));
-        if let Some((node, field)) = of_preview.or(of_0_2) {
-            let reason = format!("the release of node {node} does not support this; upgrade it");
-            return Err(invalid(&field, reason));
-        }
-        Ok(valid)
+        validate_among(draft, all, &self.store, self.targets.restrictions())
     }
 }
 
