@@ -310,17 +310,6 @@ impl Control {
         Arc::clone(&self.run.state.lock().spreads)
     }
 
-    /// Whether every live node can read a [`Spread`]. One that cannot stops when it meets one.
-    pub fn can_spread(&self) -> bool {
-        let knows = |run| self.run.levels.lock().get(&run).is_some_and(|level| *level >= 1);
-        self.addresses().into_iter().map(Address::run).all(knows)
-    }
-
-    /// Whether a live node is known to be unable to read a [`Spread`].
-    pub fn has_node_without_spreads(&self) -> bool {
-        self.run.levels.lock().values().any(|level| *level == 0)
-    }
-
     /// Also fails if the state has no room for another spread.
     pub async fn spread(&self, spread: Spread) -> Result<(), StorageError> {
         self.run.appender.submit(Body::Spread(spread)).await

@@ -39,16 +39,14 @@ pub(crate) struct Decoded {
     pub(crate) record: ControlRecord,
     /// By the writer's clock.
     pub(crate) time_ms: Option<u64>,
-    level: u8,
 }
 
 pub(crate) fn decode_record(stored: &Record) -> Result<Decoded, StorageError> {
     let offset = RecordNumber::at(stored.position).get() - 1;
     let (record, rest) =
         decode(&stored.value, format_args!("the record at offset {offset} of the control log"))?;
-    let (time_ms, rest) = postcard::take_from_bytes(&rest).ok().unzip();
-    let level = rest.and_then(<[u8]>::first).copied().unwrap_or(0);
-    Ok(Decoded { position: stored.position, record, time_ms, level })
+    let time_ms = postcard::take_from_bytes(&rest).ok().map(|(time_ms, _)| time_ms);
+    Ok(Decoded { position: stored.position, record, time_ms })
 }
 
 impl ControlReader {
@@ -125,7 +123,7 @@ impl ControlReader {
     /// Applies consecutive records of rows. The position advances only when all have taken effect.
     async fn apply_sharded(&mut self, records: Vec<(usize, Decoded)>) -> Result<(), StorageError> {
         let (mut batch, mut headers) = (Vec::new(), Vec::new());
-        for (shard, Decoded { position, mut record, time_ms, .. }) in records {
+        for (shard, Decoded { position, mut record, time_ms }) in records {
             let counts = self.admit(position, &record);
             let rows = match &mut record.body {
                 Body::Rows(rows) if counts => std::mem::take(rows),
@@ -150,15 +148,9 @@ impl ControlReader {
     }
 
     fn apply(&mut self, decoded: Decoded) -> Result<(), StorageError> {
-        let Decoded { position, mut record, time_ms, level } = decoded;
+        let Decoded { position, mut record, time_ms } = decoded;
         let (run, counts) = (Arc::clone(&self.run), self.admit(position, &record));
         let (is_own, sequence) = (record.run == run.settings.run, record.sequence);
-        if counts && matches!(record.body, Body::Heartbeat { .. }) {
-            let mut levels = run.levels.lock();
-            levels.insert(record.run, level);
-            let old = levels.iter().filter(|(_, level)| **level == 0);
-            run.peers.set_runs_of_release_0_2(old.map(|(run, _)| *run).collect());
-        }
         let mut is_alive = true;
         match &mut record.body {
             Body::Heartbeat { .. } if is_own => {
@@ -229,9 +221,7 @@ impl ControlReader {
     fn apply_change_of_runs(&mut self, record: &ControlRecord) -> bool {
         self.show_workers();
         self.show_members();
-        let members = self.run.peers.members();
-        self.run.levels.lock().retain(|run, _| members.is_active(*run));
-        let is_member = members.is_active(self.run.settings.run);
+        let is_member = self.run.peers.members().is_active(self.run.settings.run);
         self.has_joined |= is_member;
         self.log_change(record);
         if is_member || !self.has_joined {

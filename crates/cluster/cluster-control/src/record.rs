@@ -10,10 +10,11 @@ use sluice_storage::{LogIncarnation, LogOffset, Row, RunId, StorageError};
 
 const VERSION: u8 = 2;
 
-/// Tells the other nodes which records this release can read. With 1, it can read [`Body::Spread`].
+/// Beside a node whose heartbeats lack this, a node of release 0.3.0 spreads no shared groups, and
+/// refuses some integrations. Later releases do not read it.
 pub(crate) const LEVEL: u8 = 1;
 
-/// The writer's time in milliseconds may follow it, and then the writer's [`LEVEL`].
+/// The writer's time in milliseconds may follow it, and then [`LEVEL`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ControlRecord {
     pub(crate) run: RunId,

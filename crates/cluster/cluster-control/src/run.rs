@@ -45,8 +45,6 @@ pub(crate) struct Run {
     pub(crate) advanced: Notify,
     pub(crate) floor: AtomicLogOffset,
 
-    /// The [level](crate::record::LEVEL) in the last heartbeat of each live run.
-    pub(crate) levels: Mutex<BTreeMap<RunId, u8>>,
     /// The last report of each partition's worker, on whichever node.
     pub(crate) progress: Mutex<BTreeMap<LogId, Progress>>,
     /// The last record that this node has read from each log.
@@ -90,7 +88,6 @@ impl Run {
             advanced: Notify::new(),
             floor: AtomicLogOffset::new(state.position()),
             state: Mutex::new(state),
-            levels: Mutex::default(),
             progress: Mutex::default(),
             read: Mutex::default(),
             offers_work: AtomicBool::new(false),

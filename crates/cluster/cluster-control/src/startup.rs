@@ -91,7 +91,7 @@ async fn recover_rows(
     while reader.next_number() < bounds.end.min(RecordNumber::at(state.position()).next()) {
         let records = in_time(settings.start_timeout, next_records(&mut *reader)).await?;
         for stored in records.iter().filter(|stored| stored.position <= state.position()) {
-            let Decoded { position, record, time_ms, .. } = decode_record(stored)?;
+            let Decoded { position, record, time_ms } = decode_record(stored)?;
             let left_at = state.members().by_run(record.run).and_then(|(_, run)| run.left_at);
             if let Body::Rows(new) = record.body
                 && left_at.is_none_or(|left_at| position < left_at)

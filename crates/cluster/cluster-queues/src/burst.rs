@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sluice_cluster_control::Control;
 use sluice_mqtt::ClientId;
 use sluice_storage::Epoch;
 
@@ -14,11 +13,6 @@ use crate::codec;
 
 /// In the budget, a message counts as its size plus this many bytes.
 pub(crate) const OVERHEAD_BYTES: u64 = 32;
-
-/// Whether every node can read a [`Cut`]. Otherwise, the limits are strict.
-pub(crate) fn all_nodes_know_bursts(control: &Control) -> bool {
-    control.addresses().iter().all(|node| node.run().knows_bursts())
-}
 
 /// A queue that has a limit in messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

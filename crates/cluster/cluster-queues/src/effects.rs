@@ -64,8 +64,6 @@ pub(crate) struct Output {
     /// Likewise, for the queues that have limits of their own.
     pub own_limits: Option<Arc<OwnLimits>>,
     pub long: BTreeSet<Limited>,
-    /// The position of the last record with a [`Cut`](crate::burst::Cut).
-    pub cut_at: LogOffset,
 }
 
 impl Output {
@@ -202,10 +200,6 @@ impl<'a> Effects<'a> {
                 self.output.long.insert(queue);
             }
         }
-    }
-
-    pub(crate) fn note_cut(&mut self) {
-        self.output.cut_at = self.position;
     }
 
     /// Makes a message of this record a payload. It is freed unless `add` [holds](Self::hold) it.

@@ -12,7 +12,7 @@ use sluice_storage::{
 
 use crate::application::{ApplicationNotice, ApplicationQueues, Topics};
 use crate::bundle::{Received, Receiver};
-use crate::burst::{OVERHEAD_BYTES, all_nodes_know_bursts};
+use crate::burst::OVERHEAD_BYTES;
 use crate::codec::take;
 use crate::device::{DeviceQueues, QueueSink};
 use crate::effects::Addressee;
@@ -140,9 +140,7 @@ impl Queues {
     /// For a dispatcher's next record. They leave room for the longest possible burst.
     pub fn limits(&self) -> Limits {
         let Settings { mut limits, burst_bytes, .. } = self.requests.settings().get();
-        if all_nodes_know_bursts(self.requests.control()) {
-            limits.messages += burst_bytes / OVERHEAD_BYTES;
-        }
+        limits.messages += burst_bytes / OVERHEAD_BYTES;
         limits
     }
 

@@ -40,7 +40,6 @@ pub(crate) enum Upkeep {
     /// Neither Kafka nor Redis has these payloads. An owner that lags can also report payloads that
     /// another has freed. That does no harm, because the record that frees them precedes this one.
     Lost(BTreeSet<PayloadId>),
-    /// Release bfd615f7 cannot read this.
     Cut(Cut),
 }
 
@@ -336,13 +335,10 @@ impl Parts {
                     groups.lose(&lost, fx);
                     applications.lose(&lost, fx);
                 }
-                Upkeep::Cut(cut) => {
-                    fx.note_cut();
-                    match &cut.queue {
-                        Limited::Device(client_id) => devices.cut(client_id.as_str(), &cut, fx),
-                        Limited::Group(filter) => groups.cut(filter, &cut, fx),
-                    }
-                }
+                Upkeep::Cut(cut) => match &cut.queue {
+                    Limited::Device(client_id) => devices.cut(client_id.as_str(), &cut, fx),
+                    Limited::Group(filter) => groups.cut(filter, &cut, fx),
+                },
             },
         }
         Ok(())

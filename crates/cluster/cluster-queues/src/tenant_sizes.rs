@@ -1,5 +1,5 @@
 //! What each tenant stores in each partition (docs/decisions/013). Like the sizes of the indexes,
-//! these are table rows. They are no part of a partition's state, and earlier releases ignore them.
+//! these are table rows. They are no part of a partition's state.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -102,8 +102,7 @@ pub(crate) struct TenantTotals {
     pub sizes: TenantSizes,
     /// Each report is from the partition's current owner.
     pub is_current: bool,
-    /// No other report is far from the size of its index. An owner of an earlier release reports
-    /// only that size.
+    /// No other report is far from the size of its index.
     pub is_plausible: bool,
 }
 

@@ -9,26 +9,19 @@ use sluice_cluster_queues::Queues;
 use sluice_cluster_routing::Router;
 use sluice_routing::{SharedSubscription, Subscriptions};
 use sluice_storage::LogOffset;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A spread ends the way back to release 0.2.0, whose last node may only be restarting.
-const TIME_TO_ROLL_BACK: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Groups that were spread long ago wait at most this long for one that was spread just now.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// On the table writer, makes the spreads follow the definitions.
 pub(crate) async fn follow_definitions(control: Control, subscriptions: Arc<Subscriptions>) {
-    let mut not_before = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
-        if control.has_node_without_spreads() {
-            not_before = Instant::now() + TIME_TO_ROLL_BACK;
-        }
         let is_responsible = control.peers().members().table_writer() == Some(control.node());
-        let is_possible = control.can_spread() && control.layout().queue > 1;
-        if !is_responsible || !is_possible || Instant::now() < not_before {
+        if !is_responsible || control.layout().queue <= 1 {
             continue;
         }
         let mut has_failed = false;

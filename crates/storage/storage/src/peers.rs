@@ -33,7 +33,6 @@ pub struct Peers {
     was_fenced: Notify,
     is_isolated: AtomicBool,
     silent: Mutex<Vec<RunId>>,
-    runs_of_release_0_2: Mutex<Vec<RunId>>,
     partitions: Mutex<Vec<PartitionStatus>>,
 }
 
@@ -48,7 +47,6 @@ impl Peers {
             was_fenced: Notify::new(),
             is_isolated: AtomicBool::new(false),
             silent: Mutex::default(),
-            runs_of_release_0_2: Mutex::default(),
             partitions: Mutex::default(),
         }
     }
@@ -68,16 +66,6 @@ impl Peers {
     /// The members of the cluster as of the last record read from the log.
     pub fn members(&self) -> Arc<Members> {
         Arc::clone(&self.members.borrow())
-    }
-
-    /// A live node whose heartbeats show release 0.2.0, or an earlier one.
-    pub fn node_of_release_0_2(&self) -> Option<String> {
-        let (members, runs) = (self.members(), self.runs_of_release_0_2.lock());
-        members.alive().find(|(_, member)| runs.contains(&member.run)).map(|(name, _)| name.into())
-    }
-
-    pub fn set_runs_of_release_0_2(&self, runs: Vec<RunId>) {
-        *self.runs_of_release_0_2.lock() = runs;
     }
 
     /// Returns a receiver that is notified of each change, and of each heartbeat of this node.

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_cluster_services::{LogId, NewRecord, write};
-use sluice_storage::RunId;
 use tokio::runtime::{Builder, Handle};
 
-use super::node::{LAYOUT, Node, sleep_ms};
+use super::node::{Node, sleep_ms};
 use crate::reader::decode_record;
-use crate::record::{Body, ControlRecord, encode};
+use crate::record::{Body, ControlRecord, decode};
 
 /// How often a run was relieved of its partitions.
 fn moves(servers: &Servers) -> usize {
@@ -187,21 +186,10 @@ async fn a_node_whose_main_runtime_hangs_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_group_is_spread_beside_a_node_that_cannot_read_it() {
-    let (a, _b) = Node::pair(&Servers::new(1)).await;
-    assert!(a.can_spread());
-    let read_to = a.position();
-    let records = [
-        (Body::Join { node: "old".into(), layout: LAYOUT, read_to }, false),
-        (Body::Heartbeat { read_to, progress: Vec::new(), unreachable: None }, false),
-        (Body::Leave, true),
-    ];
-    for (sequence, (body, can_spread)) in (1..).zip(records) {
-        // Release 0.2.0 adds only its time.
-        let record = encode(&(ControlRecord { run: RunId::new(u64::MAX), sequence, body }, 7_u64));
-        write(&*a.services().logs.writer(LogId::CONTROL), NewRecord::new(record)).await.unwrap();
-        a.read_back().await.unwrap();
-        assert_eq!(a.can_spread(), can_spread);
-        assert_eq!(a.has_node_without_spreads(), sequence == 2);
-    }
+async fn records_end_with_the_level_that_release_0_3_expects() {
+    let servers = Servers::new(1);
+    let _nodes = Node::pair(&servers).await;
+    let last = servers.records(LogId::CONTROL).pop().unwrap();
+    let ((_, _, level), _) = decode::<(ControlRecord, u64, u8)>(&last.value, "it").unwrap();
+    assert_eq!(level, 1);
 }

@@ -85,7 +85,6 @@ fn apply_batch(
         }
     }
     core.applied.bytes += bytes as u64;
-    core.applied.cut_at = core.applied.cut_at.max(output.cut_at);
     core.state.end_batch(&mut output);
     output.long.into_iter().for_each(|queue| core.overflows.watch(queue, &core.state));
 

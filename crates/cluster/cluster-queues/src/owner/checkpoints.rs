@@ -34,9 +34,7 @@ pub(super) async fn save_until(owner: &Owner, stopped: impl Future<Output = ()>,
         () = regular => {}
     }
     let applied = owner.core.borrow().applied;
-    // After a rollback, the successor could not replay a cut.
-    let has_cut = applied.cut_at > owner.control().checkpoint_position(owner.log);
-    if has_cut || applied.bytes - saved_bytes >= MIN_LAST_BYTES.max(2 * size) {
+    if applied.bytes - saved_bytes >= MIN_LAST_BYTES.max(2 * size) {
         owner.core.change(|core| core.store.close());
         save(owner).await.ok();
     }

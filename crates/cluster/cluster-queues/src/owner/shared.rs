@@ -139,8 +139,6 @@ pub(super) struct Applied {
     pub records: u64,
     pub bytes: u64,
     pub drop_counts: u64,
-    /// The last record with a cut.
-    pub cut_at: LogOffset,
     /// When the last record was written.
     pub written_ms: u64,
     pub lag_records: u64,

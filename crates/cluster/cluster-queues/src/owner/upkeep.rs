@@ -15,7 +15,6 @@ use super::pressure::Pressure;
 use super::shared::{Applied, Core, MemoryUse, Owner, TICK};
 use super::tenants::{self, TenantUpkeep};
 use crate::application::Forwarder;
-use crate::burst::all_nodes_know_bursts;
 use crate::effects::Size;
 use crate::group::Sweep;
 use crate::partition::{Partition, Upkeep};
@@ -75,11 +74,10 @@ pub(super) async fn tick(
 /// Visits the queues again only if the largest one is half full.
 fn report_nearly_full(owner: &Owner, state: &Partition, largest: Size) {
     let Settings { limits, burst_bytes, .. } = owner.node.requests.settings().get();
-    let burst_budget = || if all_nodes_know_bursts(owner.control()) { burst_bytes } else { 0 };
     let limit = Size { messages: limits.messages, bytes: limits.bytes };
     let found = match largest.exceeds(Size { messages: limit.messages / 2, bytes: limit.bytes / 2 })
     {
-        true => state.nearly_full(limit, burst_budget()),
+        true => state.nearly_full(limit, burst_bytes),
         false => NearlyFull::default(),
     };
     owner.node.nearly_full.lock().insert(owner.log.partition, found);
@@ -134,7 +132,7 @@ pub(super) async fn cut_until_stopped(owner: &Owner, assignment: &Assignment) {
             overflows.set_limits(&owner.node.requests.settings().get());
             overflows.check(state, TICK)
         };
-        let Some(cuts) = due.filter(|_| all_nodes_know_bursts(owner.control())) else { continue };
+        let Some(cuts) = due else { continue };
         for cut in cuts {
             if cut.idle_since.is_none() && owner.core.borrow().overflows.limit().is_some() {
                 FullQueue::DeviceBurst.warn(without_part(cut.queue.name()));

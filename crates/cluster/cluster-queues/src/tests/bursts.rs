@@ -2,11 +2,9 @@
 
 use sluice_cluster_services::memory::Traffic;
 use sluice_mqtt::ClientId;
-use sluice_storage::RunId;
 
-use super::harness::{Cluster, EPOCH, Node, QUEUE_LOG, pass};
+use super::harness::{Cluster, EPOCH, Node, pass};
 use crate::burst::{Activity, Cut, Limited};
-use crate::describe_record;
 use crate::partition::Upkeep;
 
 const LIMIT: u64 = 10;
@@ -80,24 +78,4 @@ async fn an_acknowledgement_cancels_the_cut_of_an_owner_that_lags() {
     let cut = Cut { queue: Limited::Device(ClientId::new("a")), messages: LIMIT, idle_since };
     node.queues.requests().send(0, &Upkeep::Cut(cut));
     assert_eq!(depths_after(1, &node).await, [49, 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn beside_an_earlier_release_the_limit_is_strict_without_cuts() {
-    let (mut cluster, node) = burst().await;
-    cluster.run_id = RunId::new;
-    let _earlier = cluster.node(&[]).await;
-    node.open("b").await;
-    publish(&mut cluster, &node, "b", 50).await;
-    assert_eq!((depths_after(20, &node).await, cluster.logged("Cut")), ([50, LIMIT], 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stopping_owner_leaves_no_cut_to_replay() {
-    let (cluster, node) = burst().await;
-    pass(12).await;
-    node.control.stop(std::time::Duration::from_secs(5)).await.unwrap();
-    let records = cluster.servers.records(QUEUE_LOG);
-    let cut = records.iter().rfind(|record| describe_record(&record.value).contains("Cut"));
-    assert!(cut.unwrap().position <= node.control.checkpoint_position(QUEUE_LOG));
 }

@@ -146,8 +146,6 @@ pub(super) struct Cluster {
     pub settings: Settings,
     pub partitions: u32,
     pub topics: MemoryTopics,
-    /// Makes the ID of the next run.
-    pub run_id: fn(u64) -> RunId,
     runs: u64,
     messages: u64,
     assignment: Arc<Mutex<Option<Assignment>>>,
@@ -162,7 +160,6 @@ impl Cluster {
             settings,
             partitions: 1,
             topics: MemoryTopics::default(),
-            run_id: RunId::from_random,
             runs: 0,
             messages: 0,
             assignment: Arc::default(),
@@ -172,7 +169,7 @@ impl Cluster {
     /// Starts a node that owns no partition, and creates these sessions.
     pub(super) async fn node(&mut self, sessions: &[&str]) -> Node {
         self.runs += 1;
-        let (connection, run) = (self.servers.connect(), (self.run_id)(self.runs));
+        let (connection, run) = (self.servers.connect(), RunId::from_random(self.runs));
         let layout = Layout { publish: 1, queue: self.partitions };
         let settings =
             sluice_cluster_control::Settings::new(&format!("n{run}"), run, layout, accept_all);

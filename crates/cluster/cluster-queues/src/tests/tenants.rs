@@ -14,7 +14,7 @@ const NOISY: [&str; 6] = [
     "$tenant/noisy/f",
 ];
 
-/// A node that is not told about tenants behaves like one of an earlier release.
+/// Without a quota, the node is not told about tenants.
 async fn start(cluster: &mut Cluster, quota: Option<u64>) -> Node {
     let node = cluster.owner(&[&NOISY[..], &[QUIET]].concat()).await;
     if let Some(quota) = quota {

@@ -278,9 +278,8 @@ impl RunId {
     /// There is no such node.
     pub const NONE: Self = Self(0);
 
-    /// The upper bits of an ID show that its release is later than bfd615f7, whose IDs are wholly
-    /// random. No other field of a member is known from its first record on, and also survives in
-    /// a state that bfd615f7 has saved.
+    /// Beside a run whose ID does not begin with these bits, a node of release 0.3.0 makes queue
+    /// limits strict, which drops bursts. Later releases do not read them.
     const MARK: u64 = 0x51_C3E1;
     const RANDOM_BITS: u32 = 40;
 
@@ -288,16 +287,16 @@ impl RunId {
     pub const fn from_random(random: u64) -> Self {
         Self((Self::MARK << Self::RANDOM_BITS) | (random % (1 << Self::RANDOM_BITS)))
     }
-
-    /// Whether the run can read the records that limit the bursts of queues.
-    pub const fn knows_bursts(self) -> bool {
-        self.0 >> Self::RANDOM_BITS == Self::MARK
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_has_the_mark_that_release_0_3_expects() {
+        assert_eq!(RunId::from_random(u64::MAX), RunId::new(0x51C3_E1FF_FFFF_FFFF));
+    }
 
     #[test]
     fn numbers_are_stored_and_printed_as_plain_numbers() {
