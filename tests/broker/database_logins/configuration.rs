@@ -29,7 +29,7 @@ pub(super) fn secrets_stay_with_their_server(site: &Site) {
     for change in [json!({ "url": moved }), json!({ "tls": "unverified" })] {
         expect_error(site, &provider(shown.clone(), &change), "password must be given again");
     }
-    assert_eq!(show("SCRAM")["enabled"], false, "it only stands in on earlier releases");
+    assert_eq!(show("SCRAM")["enabled"], false);
 }
 
 pub(super) fn mistakes_are_refused(site: &Site) {

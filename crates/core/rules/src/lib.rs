@@ -20,7 +20,7 @@
 //! | `auto_subscribe` | subscriptions that each client gets when it connects |
 //! | `snapshot` | [`Kind`] and [`Rules`] |
 //! | `rewrite_change` | what new rewrite rules mean for existing filters |
-//! | `stored_rewrite` | a form of rewrite rules that all releases can read |
+//! | `stored_rewrite` | reads the rewrite rules that earlier releases have stored |
 //! | `store` | [`RuleStore`] |
 
 mod auto_subscribe;

@@ -233,8 +233,12 @@ pub fn checked_row(kind: Kind, list: Vec<Value>) -> Result<Row, RuleError> {
     if json.len() > MAX_LIST_BYTES {
         return Err(RuleError::TooLarge(MAX_LIST_BYTES));
     }
-    let stored: Value = list.iter().cloned().map(stored_rewrite::encode).collect();
-    let value = (!list.is_empty()).then(|| stored.to_string().into());
+    // Such a rule would come back with other fields than those that are checked here.
+    if let Some(index) = list.iter().position(|it| stored_rewrite::hidden_fields(it).is_some()) {
+        let reason = "re: this expression is reserved".to_owned();
+        return Err(RuleError::Invalid { number: index + 1, reason });
+    }
+    let value = (!list.is_empty()).then(|| json.into());
     Rules::default().with(kind, list)?.rewrites().check_expressions()?;
     Ok(Row { table: Table::Settings, key: format!("{KEY_PREFIX}{}", kind.name()).into(), value })
 }

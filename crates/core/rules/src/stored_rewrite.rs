@@ -1,27 +1,19 @@
-//! The stored form of a rewrite rule.
+//! Reads the rewrite rules that releases up to 0.3.0 have stored in disguise.
 //!
-//! The first release skips the whole list if one rule leads to a replay. So such a rule is stored
-//! with an expression that never matches, and has its real fields in a comment of that expression.
+//! They gave a rule that leads to a replay an expression that never matches, and put its real
+//! fields into a comment of that expression.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 const NEVER_MATCHES: &str = "(?x)a^#needs a later release: ";
 
-pub(crate) fn encode(mut rule: Value) -> Value {
-    let [re, to] = ["re", "dest_topic"].map(|field| rule[field].as_str().unwrap_or_default());
-    // A rule that only looks encoded must also come back as it was checked.
-    if to.starts_with("$s/") || to.starts_with("$stream/") || re.starts_with(NEVER_MATCHES) {
-        let fields = json!([re, to]);
-        rule["re"] = format!("{NEVER_MATCHES}{fields}").into();
-        rule["dest_topic"] = "$0".into();
-    }
-    rule
+/// The real `re` and `dest_topic`, if the rule is in disguise.
+pub(crate) fn hidden_fields(rule: &Value) -> Option<[String; 2]> {
+    serde_json::from_str(rule["re"].as_str()?.strip_prefix(NEVER_MATCHES)?).ok()
 }
 
 pub(crate) fn decode(mut rule: Value) -> Value {
-    let fields = rule["re"].as_str().and_then(|re| re.strip_prefix(NEVER_MATCHES));
-    let fields: Option<[String; 2]> = fields.and_then(|json| serde_json::from_str(json).ok());
-    if let Some([re, to]) = fields {
+    if let Some([re, to]) = hidden_fields(&rule) {
         rule["re"] = re.into();
         rule["dest_topic"] = to.into();
     }

@@ -64,16 +64,17 @@ fn a_filter_stays_if_its_wildcard_would_be_misplaced() {
 }
 
 #[test]
-fn a_rule_for_a_replay_is_stored_as_one_without_effect() {
-    let (kind, re) = ("subscribe", "\n|(a)");
-    let rule = |to| json!({ "action": kind, "source_topic": "#", "re": re, "dest_topic": to });
-    let list = ["$s/earliest/$1", "$stream/all/$1", "b/$1"].map(rule);
-    let row = checked_row(Kind::Rewrite, list.to_vec()).expect("the rules are valid");
+fn a_disguised_rule_of_an_earlier_release_is_read_but_not_written() {
+    let rule =
+        |re, to| json!({ "action": "subscribe", "source_topic": "#", "re": re, "dest_topic": to });
+    let plain = rule("\n|(a)", "$s/earliest/$1");
+    let disguised = rule(r#"(?x)a^#needs a later release: ["\n|(a)","$s/earliest/$1"]"#, "$0");
+    assert_eq!(stored_rewrite::decode(disguised.clone()), plain);
+    let error = checked_row(Kind::Rewrite, vec![disguised]).expect_err("the rule is refused");
+    assert_eq!(error.to_string(), "rule 1: re: this expression is reserved");
+
+    let row = checked_row(Kind::Rewrite, vec![plain.clone()]).expect("the rule is valid");
     let stored: Vec<Value> = serde_json::from_slice(&row.value.expect("a list")).expect("JSON");
-    assert!(stored[..2].iter().all(|rule| rule["dest_topic"] == "$0"));
-    assert_eq!(stored[2], list[2]);
-    let undecoded = Rewrites::read(&stored).expect("the stored rules are valid");
-    undecoded.check_expressions().expect("the stored expressions are valid");
-    assert_eq!(undecoded.filter(&TopicFilter::new("a/1").expect("valid"), &CLIENT), Ok(None));
-    assert_eq!(Vec::from_iter(stored.into_iter().map(stored_rewrite::decode)), list);
+    assert_eq!(Vec::from_iter(stored.iter().cloned().map(stored_rewrite::decode)), stored);
+    assert_eq!(stored, [plain]);
 }

@@ -1,4 +1,4 @@
-//! The stored form of a tenant: one row of the settings table, which earlier releases ignore.
+//! The stored form of a tenant: one row of the settings table.
 
 use std::num::{NonZeroU32, NonZeroU64};
 
@@ -34,7 +34,7 @@ pub(crate) struct TenantRow {
     pub(crate) quotas: Quotas,
 }
 
-/// The fields of `quotas` in a row. Release 5584e787 rejects a row that has any other there.
+/// The fields of `quotas` in a row. Release 0.3.0 rejects a row that has any other there.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Quotas", rename_all = "camelCase", deny_unknown_fields)]
 struct FirstQuotas {
@@ -51,7 +51,7 @@ struct FirstQuotas {
     stored_bytes: Option<NonZeroU64>,
 }
 
-/// Later quotas are beside `quotas`, where earlier releases ignore them.
+/// Later quotas are beside `quotas`.
 #[derive(Serialize, Deserialize)]
 struct StoredRow {
     #[serde(flatten)]

@@ -144,9 +144,7 @@ impl AuditCursor {
 
 impl fmt::Display for AuditCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A node of a release without tenants reads no further positions.
-        let len = if self.0.ends_with(&[0; KINDS.len()]) { KINDS.len() } else { LISTS };
-        f.write_str(&self.0.map(|position| position.to_string())[..len].join("-"))
+        f.write_str(&self.0.map(|position| position.to_string()).join("-"))
     }
 }
 

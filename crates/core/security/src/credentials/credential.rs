@@ -18,8 +18,7 @@ pub(crate) const ENTITY_BYTES: usize = 64 * KB;
 /// cluster's Kafka topics accept even if they were created for the smallest packets.
 const STORED_RULES_BYTES: usize = 440 * KB;
 
-/// A tenant's credentials are rows of the settings table. In the credentials table, a release without
-/// tenants would accept them for the whole broker.
+/// A tenant's credentials are rows of the settings table.
 pub(crate) const TENANT_ROW_PREFIX: &str = "tenant-credential/";
 
 /// Determines how messages for a client are stored: an application is a backend service whose queue

@@ -15,7 +15,8 @@ use subtle::ConstantTimeEq;
 use super::hash_function::HashFunction;
 use super::pbkdf2_hash::{MIN_HASH_BYTES, Pbkdf2Hash};
 
-/// Returns the same hash in a form that release 0.2.0 can verify too, or else the text unchanged.
+/// Returns the same hash in the form of another broker, if there is one, or else the text unchanged.
+/// Such hashes are stored and verified only in that form, also by nodes of release 0.3.0.
 pub(crate) fn in_common_form(text: &str) -> String {
     let converted = match text.split_once('$') {
         Some(("pbkdf2_sha256", rest)) => {

@@ -67,7 +67,7 @@ impl Pbkdf2Hash {
     }
 }
 
-/// Prefers the forms of Mosquitto and EMQX, which earlier releases can verify too.
+/// Prefers the forms of Mosquitto and EMQX.
 impl fmt::Display for Pbkdf2Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let iterations = self.iterations;

@@ -11,15 +11,14 @@ use sluice_storage::{Row, StorageError, Table};
 use tokio::sync::watch;
 
 use super::stored::{Configurable, StoredProvider};
-use super::{Authenticator, BASIC, ConfiguredProvider, SCRAM, X509};
+use super::{Authenticator, BASIC, ConfiguredProvider, SCRAM};
 use crate::errors::ManageError;
 use crate::json_row::{decode, encode};
 
 const SELECTION_ROW_KEY: &str = "authentication-providers";
 const CONFIGURATION_ROW_PREFIX: &str = "authentication-provider/";
-/// A release that does not know the database provider ignores its name. Left without any provider,
-/// it would admit clients unchecked. So such a selection ends with these names: the earlier release
-/// enables SCRAM, which accepts no plain CONNECT, and this one removes both names.
+/// Releases up to 0.3.0 appended these names to a selection that had the database provider, but no
+/// built-in one. They do not enable SCRAM.
 const STAND_IN: [&str; 2] = [SCRAM, "(SCRAM stands in for DATABASE)"];
 
 /// The enabled providers.
@@ -266,14 +265,6 @@ impl ProviderSelection {
 }
 
 pub(crate) fn selection_row(names: Option<&[String]>) -> Row {
-    let names = names.map(|names| {
-        let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let has_built_in = [BASIC, X509, SCRAM].iter().any(|name| names.contains(name));
-        if names.contains(&Configurable::Database.name()) && !has_built_in {
-            names.extend(STAND_IN);
-        }
-        names
-    });
     Row { table: Table::Settings, key: SELECTION_ROW_KEY.into(), value: names.as_ref().map(encode) }
 }
 
@@ -286,4 +277,17 @@ fn missing_database(name: &str) -> Option<ConfiguredProvider> {
 pub(crate) fn configuration_row(kind: Configurable, stored: Option<&StoredProvider>) -> Row {
     let key = format!("{CONFIGURATION_ROW_PREFIX}{}", kind.name()).into();
     Row { table: Table::Settings, key, value: stored.map(StoredProvider::encode) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stand_in_of_an_earlier_release_does_not_enable_scram() {
+        let selection = ProviderSelection::new(Vec::new(), false, false, watch::Sender::new(()));
+        let stored = ["DATABASE", "SCRAM", "(SCRAM stands in for DATABASE)"];
+        selection.set(SELECTION_ROW_KEY.as_bytes(), Some(&encode(&stored)[..])).unwrap();
+        assert_eq!(selection.enabled().names(), ["DATABASE"]);
+    }
 }

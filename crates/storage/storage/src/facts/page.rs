@@ -176,27 +176,21 @@ pub struct JournalPage {
     pub wills: Vec<WillNote>,
 }
 
-/// Follows a stored page, with the notes that release bfd615f7 cannot decode.
+/// Follows a stored page that has Wills or `rejections`.
 #[derive(Serialize, Deserialize)]
 struct Appendix {
+    /// Only releases up to 0.3.0 write these notes here instead of in the page.
     rejections: Vec<(Box<str>, CopyNote)>,
     wills: Vec<WillNote>,
 }
 
 impl JournalPage {
     pub fn encode(&self) -> Bytes {
-        let is_rejection = |note: &CopyNote| matches!(note.event, CopyEvent::Rejected(_));
-        if self.wills.is_empty() && !self.notes.values().flatten().any(is_rejection) {
+        if self.wills.is_empty() {
             return encode_row(self);
         }
-        let (mut page, mut rejections) = (self.clone(), Vec::new());
-        page.notes.retain(|recipient, notes| {
-            let own = notes.extract_if(.., |note| is_rejection(note));
-            rejections.extend(own.map(|note| (recipient.clone(), note)));
-            !notes.is_empty()
-        });
-        let appendix = Appendix { rejections, wills: std::mem::take(&mut page.wills) };
-        [encode_row(&page), encode_row(&appendix)].concat().into()
+        let appendix = Appendix { rejections: Vec::new(), wills: self.wills.clone() };
+        [encode_row(self), encode_row(&appendix)].concat().into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
@@ -234,17 +228,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_release_reads_a_page_without_its_appendix() {
+    fn rejections_are_read_from_the_page_and_from_its_appendix() {
         let note = |event| CopyNote { event, copies: vec![CopyKey::NONE], omitted: None };
         let mut earlier = JournalPage::default();
         earlier.notes.insert("c".into(), vec![note(CopyEvent::Overdue)]);
-        let mut page = earlier.clone();
+        let (mut page, mut rejections) = (earlier.clone(), Vec::new());
         for client in ["c", "d"] {
             page.notes.entry(client.into()).or_default().push(note(CopyEvent::Rejected(0x99)));
+            rejections.push((client.into(), note(CopyEvent::Rejected(0x99))));
         }
         let fate = WillFate::Denied;
         page.wills.push(WillNote { client_id: "c".into(), topic: "t".into(), fate, time_ms: 1 });
-        assert!(page.encode().starts_with(&encode_row(&earlier)));
+        let appendix = Appendix { rejections, wills: page.wills.clone() };
+        let stored = [encode_row(&earlier), encode_row(&appendix)].concat();
+        assert_eq!(JournalPage::decode(&stored).unwrap(), page);
         assert_eq!(JournalPage::decode(&page.encode()).unwrap(), page);
     }
 }
