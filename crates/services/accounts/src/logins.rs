@@ -29,14 +29,10 @@ struct Login {
     revision: u64,
     /// Whether this is a refresh token.
     refresh: bool,
-    /// Missing from the tokens of earlier releases, which therefore count as one login per user.
-    #[serde(default)]
     sid: LoginId,
     /// When all tokens that have been issued with this one have expired.
-    #[serde(default)]
     until_ms: u64,
     /// Whether the user has logged in by OpenID Connect, and so has no account.
-    #[serde(default)]
     oidc: bool,
     /// `None` unless the refresh tokens rotate.
     #[serde(skip_serializing_if = "Option::is_none")]

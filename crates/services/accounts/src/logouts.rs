@@ -16,7 +16,7 @@ const LOGOUTS_PER_USER: usize = 1000;
 pub(super) const DELETIONS_PER_PURGE: usize = 100;
 
 /// Identifies a login in all of its tokens. Later logins have higher IDs.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct LoginId(String);
 
 impl LoginId {

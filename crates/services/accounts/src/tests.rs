@@ -50,17 +50,13 @@ async fn log_in(accounts: &Accounts) -> Tokens {
     accounts.login(None, "a", "p", Rotating).await.unwrap().tokens
 }
 
-/// A token for `a` with the claims that earlier releases wrote.
-fn earlier_token(accounts: &Accounts, header: &Header, refresh: bool) -> String {
-    let key = accounts.security.installation_key.for_signing().unwrap();
-    token_signed_with(&key, accounts, header, refresh)
-}
-
-fn token_signed_with(key: &[u8], accounts: &Accounts, header: &Header, refresh: bool) -> String {
+/// An access token for `a`.
+fn token_signed_with(key: &[u8], accounts: &Accounts, header: &Header) -> String {
     let key = EncodingKey::from_secret(key).unwrap();
     let claims = serde_json::json!({
         "sub": "a", "iss": "sluice", "iat": 0, "exp": u32::MAX, "role": "VIEWER",
-        "revision": accounts.account("a").unwrap().revision, "refresh": refresh,
+        "revision": accounts.account("a").unwrap().revision, "refresh": false,
+        "sid": LoginId::generate(), "until_ms": 0, "oidc": false,
     });
     jsonwebtoken::encode(header, &claims, &key).unwrap()
 }
@@ -72,10 +68,11 @@ fn token_signed_with(key: &[u8], accounts: &Accounts, header: &Header, refresh: 
 async fn a_token_with_the_raw_value_key_is_rejected() {
     let storage = Memory::new(MemoryConfig::default());
     let accounts = with_account(&storage).await;
+    let key = accounts.security.installation_key.for_signing().unwrap();
     let is_accepted = |name: &str| {
         let mut header = Header::new(Algorithm::HS512);
         header.extras.insert("x", BTreeMap::from([(name, "1")]));
-        accounts.caller(&earlier_token(&accounts, &header, false)).is_some()
+        accounts.caller(&token_signed_with(&key, &accounts, &header)).is_some()
     };
     assert!(is_accepted("other"));
     assert!(!is_accepted("$serde_json::private::RawValue"));
@@ -98,18 +95,6 @@ async fn a_token_is_valid_until_its_account_changes() {
     assert!(accounts.caller(&old.token).is_none(), "the password was changed");
     accounts.delete_account("a").await.unwrap();
     assert!(accounts.caller(&new.token).is_none() && accounts.accounts().is_empty());
-}
-
-#[tokio::test]
-async fn a_logout_revokes_the_tokens_of_an_earlier_release() {
-    let storage = Memory::new(MemoryConfig::default());
-    let accounts = with_account(&storage).await;
-    let header = Header::new(Algorithm::HS512);
-    let [token, refresh] = [false, true].map(|refresh| earlier_token(&accounts, &header, refresh));
-    let renewed = accounts.refresh(&refresh).await.unwrap();
-    accounts.logout(&accounts.caller(&renewed.token).unwrap()).await.unwrap();
-    assert!(accounts.caller(&token).is_none() && accounts.refresh(&refresh).await.is_err());
-    assert!(accounts.caller(&log_in(&accounts).await.token).is_some());
 }
 
 #[tokio::test]
@@ -230,7 +215,7 @@ async fn the_key_of_an_earlier_release_no_longer_signs_but_keeps_the_salts() {
     security.prepare_installation_key().await.unwrap();
     put(&accounts, "a", "p", Role::Viewer).await;
     let old = key.get().unwrap();
-    let forged = token_signed_with(&old, &accounts, &Header::new(Algorithm::HS512), false);
+    let forged = token_signed_with(&old, &accounts, &Header::new(Algorithm::HS512));
     assert!(accounts.caller(&forged).is_none());
     accounts.signing_key.prepare(None).await.unwrap();
     assert!(accounts.caller(&forged).is_none());
