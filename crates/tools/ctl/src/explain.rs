@@ -56,11 +56,6 @@ pub(crate) fn explain(
     let mut body = client.get("/api/messages/explain", &query)?;
     if args.client.is_some() && args.since.is_some() {
         match client.get(DELIVERIES, &query) {
-            Err(CtlError::NotFound(_)) => {
-                output.note(
-                    "This node has an earlier release, and explains only the newest message.",
-                )?;
-            }
             Err(error) => {
                 output.note(&format!(
                     "Only the newest message is explained. The period failed: {error}"

@@ -65,15 +65,12 @@ pub(crate) fn problems(
     }
 }
 
-/// The overview repeats a problem for each node. That of an earlier release has no details.
+/// The overview repeats a problem for each node.
 pub(crate) fn show_overview_problems(overview: &Value, output: &Output) -> Result<(), CtlError> {
     let mut previous = &Value::Null;
     for entry in items(&overview["problems"]) {
         let details = &entry["details"];
-        if details.is_null() {
-            let fields = ["nodeId", "component", "message"].map(|name| text(&entry[name]));
-            output.line(&format!("  {}", fields.join(": ")))?;
-        } else if details != previous {
+        if details != previous {
             show(details, output)?;
         }
         previous = details;

@@ -19,35 +19,8 @@ pub(crate) struct PreviewArgs {
     yes: bool,
 }
 
-/// Returns `None` after a dry run. Otherwise returns the new list, which an earlier release does
-/// not send after a removal.
+/// Returns the new list, or `None` after a dry run.
 pub(crate) fn change(
-    client: &mut Client,
-    edit: &Value,
-    args: PreviewArgs,
-    output: &Output,
-) -> Result<Option<Value>, CtlError> {
-    const LIST: &str = "/api/rules/rewrite";
-    let missing = match change_and_move(client, edit, args, output) {
-        Err(missing @ CtlError::NotFound(_)) if !args.dry_run => missing,
-        result => return result,
-    };
-    // If the rule is missing rather than the route, these routes say so too.
-    let list = if let Some(rule) = edit.get("add") {
-        client.post(LIST, rule)?
-    } else if let Some(list) = edit.get("replace") {
-        client.put(LIST, list)?
-    } else if let Some(number) = edit.get("remove") {
-        client.delete(&format!("{LIST}/{number}"), &[])?;
-        Value::Null
-    } else {
-        return Err(missing);
-    };
-    output.note("This node has an earlier release, so clients must subscribe again.")?;
-    Ok(Some(list))
-}
-
-fn change_and_move(
     client: &mut Client,
     edit: &Value,
     args: PreviewArgs,

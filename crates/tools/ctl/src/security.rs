@@ -60,10 +60,6 @@ pub(crate) fn accounts(
             output.table(&page, &columns)
         }
         AccountsCommand::Create(new) | AccountsCommand::Save(new) => {
-            // A broker without tenants would ignore the field, and give access to everything.
-            if let Some(tenant) = &new.tenant {
-                client.get(&format!("/api/tenants/{}", escape(tenant)), &[])?;
-            }
             let account = new.account;
             let body = json!({
                 "username": account.username,
@@ -92,13 +88,8 @@ pub(crate) fn accounts(
     }
 }
 
-/// Omits a grant that is not given, because older brokers refuse the field.
 pub(crate) fn role_body(role: &str, read_history: bool) -> Value {
-    let mut body = json!({ "role": role.to_uppercase() });
-    if read_history {
-        body["readHistory"] = true.into();
-    }
-    body
+    json!({ "role": role.to_uppercase(), "readHistory": read_history })
 }
 
 pub(crate) fn role_and_grant(entry: &Value) -> String {

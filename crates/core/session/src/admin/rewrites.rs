@@ -48,7 +48,7 @@ pub enum RewriteError {
     Save(#[from] SaveError),
     #[error("another change of the rewrite rules is in progress")]
     OtherChange,
-    #[error("node {0} does not answer, is not ready, or runs an earlier release")]
+    #[error("node {0} does not answer, or is not ready")]
     Node(String),
     #[error("the session of {0:.128} cannot be reached or stored")]
     Session(String),

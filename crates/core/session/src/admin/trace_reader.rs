@@ -90,9 +90,7 @@ impl TraceReader {
                 }
                 _ if had_answered == Some(false) => None,
                 Some(Err(_)) => Some("runs too many traces; its packets are missing"),
-                None => {
-                    Some("does not answer, or its release cannot trace; its packets may be missing")
-                }
+                None => Some("does not answer; its packets may be missing"),
             };
             notices.extend(notice.map(|text| (node, text)));
         }

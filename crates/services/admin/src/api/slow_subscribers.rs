@@ -35,7 +35,7 @@ struct SlowSubscriberBody {
 #[serde(rename_all = "camelCase")]
 struct SlowSubscribersBody {
     data: Vec<SlowSubscriberBody>,
-    /// The nodes whose clients are missing, because they do not report or run an older version.
+    /// The nodes whose clients are missing, because they do not report.
     silent_nodes: Vec<String>,
 }
 

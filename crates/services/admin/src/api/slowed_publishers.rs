@@ -35,7 +35,7 @@ struct SlowedPublisherBody {
 #[serde(rename_all = "camelCase")]
 struct SlowedPublishersBody {
     data: Vec<SlowedPublisherBody>,
-    /// The nodes whose publishers are missing, because they do not answer or run an older version.
+    /// The nodes whose publishers are missing, because they do not answer.
     silent_nodes: Vec<String>,
 }
 

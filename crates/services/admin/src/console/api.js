@@ -7,8 +7,6 @@ const LONGEST_TIMER_MS = 2 ** 31 - 1;
 const TIMEOUT_MS = 20_000;
 
 let session = JSON.parse(sessionStorage.getItem(SESSION_KEY));
-// A tab can still have the session of an earlier release.
-if (session) session.share ??= newShare();
 let timer;
 let renewal;
 

@@ -38,7 +38,7 @@ const nodeSection = (node) => h('section', { 'data-key': node.nodeId },
   h('header.section', h('h2', `Node ${node.nodeId}`), node.draining && badge('warning', 'Out of service')),
   node.listeners
     ? grid(COLUMNS, node.listeners, (/** @type {Listener} */ { name }) => name)
-    : notice('warning', 'Its listeners are unknown: the node has stopped reporting, or runs an older version.'));
+    : notice('warning', 'Its listeners are unknown: the node has stopped reporting.'));
 
 export const listeners = () => [
   heading('Listeners'),

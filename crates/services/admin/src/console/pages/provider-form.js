@@ -194,8 +194,6 @@ export async function configureProvider(type, title, onSaved) {
     /** @type {Record<string, any>} */
     const configuration = {};
     for (const { setting, element } of rows.filter(({ box }) => !box.hidden)) {
-      // A release without tenants refuses these fields, even if they are null.
-      if (setting.path.startsWith('tenant') && !element.value) continue;
       const names = setting.path.split('.');
       const parent = names.slice(0, -1).reduce((object, name) => (object[name] ??= {}), configuration);
       parent[names[names.length - 1]] = parse(setting, element.value);
