@@ -6,8 +6,7 @@
 //! All stored state is in the settings table, so it applies to all nodes and is part of backups.
 //! The key that signs tokens is in no backup.
 //!
-//! An account or a key can belong to a tenant, and then works only while that is active. Its row
-//! has a key that releases without tenants ignore, because they would give it access to everything.
+//! An account or a key can belong to a tenant, and then works only while that is active.
 //!
 //! Passwords are hashed on the threads of [`Security`], which also loads the settings table.
 //!

@@ -24,7 +24,7 @@ pub struct Note {
     pub mount_point: Option<Mount>,
 }
 
-/// A stored note is a sequence of parts. Earlier releases read only the first, if they know it.
+/// A stored note is a sequence of parts.
 #[derive(Serialize, Deserialize)]
 enum Part<'a> {
     Requested(&'a str, Vec<Option<u16>>),

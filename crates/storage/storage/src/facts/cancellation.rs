@@ -1,7 +1,7 @@
 //! How the journal notes a cancelled delayed message.
 //!
 //! Like a refused PUBLISH, the message never reaches the log, so the note is a [`Refusal`]. A prefix
-//! of its topic tells the cause, and keeps earlier releases from taking it for a refused PUBLISH.
+//! of its topic tells the cause.
 
 use sluice_telemetry::DropReason;
 

@@ -50,9 +50,7 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
 /// A retained Will without a payload gets two rows. The first names the publisher, because a Will
 /// can reach the log after a message from the client's next connection. If the table's observer
 /// rejects the first row, the engine discards both. The second row is a plain deletion; without it,
-/// embedded storage would not delete the key. After an upgrade is rolled back, the previous Sluice
-/// release also needs the second row, because that release would store the first as an empty
-/// message.
+/// embedded storage would not delete the key.
 pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
     let row = retained_row(message);
     if row.value.is_none() && message.view().kind == MessageKind::Will {
