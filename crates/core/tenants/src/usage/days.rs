@@ -1,5 +1,4 @@
-//! The stored totals of all tenants and nodes: rows of the settings table, which earlier releases
-//! ignore.
+//! The stored totals of all tenants and nodes: rows of the settings table.
 //!
 //! A row has the key `tenant-usage/TENANT/CREATED/BLOCK/NODE`, and holds one node's totals for a
 //! block of days. Only that node writes it, and its numbers only rise, so a write can be repeated.
