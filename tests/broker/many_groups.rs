@@ -95,17 +95,17 @@ mod embedded {
     }
 
     #[test]
-    fn the_format_changes_only_for_many_groups_and_follows_the_backup() {
+    fn a_start_raises_the_format_and_links_survive_a_backup_and_a_repair() {
         let mut broker = operator::setup().start();
-        let mut member = join(&broker, &session("member"), 3);
-        publish(&broker, "t", &payload());
-        (0..3).for_each(|_| _ = member.recv_and_ack());
-        member.disconnect();
-        assert!(format(&broker).starts_with("1 "), "earlier releases can still open the folder");
+        assert!(format(&broker).starts_with("3 "));
+        broker.stop();
+        fs::write(broker.data().join("FORMAT"), "1 0.2.0\n").unwrap();
+        broker.start_again();
+        assert!(format(&broker).starts_with("3 "));
 
         join(&broker, &session("member"), GROUPS).disconnect();
         publish(&broker, "t", &payload());
-        broker.eventually("the format changes", |broker| format(broker).starts_with("3 "));
+        broker.settle();
         let file = broker.folder().join("backup");
         succeeds(&back_up(&broker, &file));
         restart_from(&file, &mut broker);

@@ -11,12 +11,14 @@ use crate::state_files::files::{if_exists, io_error};
 
 const NAME: &str = "FORMAT";
 
-/// Fails if the data has a format that is too new for this release. Otherwise, returns the format,
-/// or `None` if the file must be written, because it is missing or states an older format. Call
-/// this before anything else in the folder is read or written.
-pub(super) fn check(folder: &Path) -> Result<Option<DataFormat>, StorageError> {
+/// Fails if the data has a format that is too new for this release. Otherwise, returns whether the
+/// file states the current format. If not, it must be written before any data. Call this before
+/// anything else in the folder is read or written.
+pub(super) fn check(folder: &Path) -> Result<bool, StorageError> {
     let path = folder.join(NAME);
-    let Some(bytes) = if_exists(fs::read(&path)).map_err(io_error(&path))? else { return Ok(None) };
+    let Some(bytes) = if_exists(fs::read(&path)).map_err(io_error(&path))? else {
+        return Ok(false);
+    };
     let location = path.display().to_string();
     let found = DataFormat::decode(&String::from_utf8_lossy(&bytes), &location)?;
     let current = DataFormat::current();
@@ -28,7 +30,7 @@ pub(super) fn check(folder: &Path) -> Result<Option<DataFormat>, StorageError> {
         let text = format!("{location} states format {number}, which Sluice {release} never wrote");
         return Err(StorageError::Damaged(text));
     }
-    checked.map(|()| (found.number >= current.number).then_some(found))
+    checked.map(|()| found.number == current.number)
 }
 
 fn version(release: &str) -> Option<Vec<u32>> {

@@ -13,27 +13,26 @@
 //! its messages, and becomes their new original.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use sluice_storage::{
     AddressedCopy, AddressedRecord, AppendCallback, AppendOutcome, AtomicLogOffset, Batch,
-    DataFormat, FieldReader, LogOffset, StorageError, StoredAt,
+    FieldReader, LogOffset, StorageError, StoredAt,
 };
 
 use super::cold_read::MessageReader;
 use super::format::read_addressed_frame;
-use super::format_file;
 use super::losses::Place;
 use super::queues::Queues;
 
 /// The first byte of a link's body. A batch begins with its version instead.
 const LINK: u8 = 0x80;
+/// For a smaller batch, a link would save little space, and cost a second read.
+const MIN_LINKED_BYTES: usize = 512;
 
 /// The body of a link: `LINK · offset u64 · received ms u64 · index u32 …`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +50,7 @@ impl Link {
     fn to(batch: &Batch) -> Option<Self> {
         let at = batch.stored_at()?;
         // A frame with only QoS 0 messages is not synced, so it may be lost while the link is not.
-        let is_suitable = batch.body().len() >= AddressedRecord::MIN_LINKED_BYTES
+        let is_suitable = batch.body().len() >= MIN_LINKED_BYTES
             && batch.views().any(|view| view.qos.is_acknowledged());
         is_suitable.then(|| Self {
             offset: at.offset,
@@ -107,12 +106,6 @@ impl Link {
 
 #[derive(Debug, Default)]
 pub(super) struct Links {
-    /// `None` on a simulated disk.
-    folder: Option<PathBuf>,
-    /// The format of the folder allows links.
-    is_on: AtomicBool,
-    /// Held while the format changes.
-    format_lock: Mutex<()>,
     state: Mutex<State>,
 }
 
@@ -155,33 +148,6 @@ impl State {
 }
 
 impl Links {
-    pub(super) fn new(folder: PathBuf, format: &DataFormat) -> Self {
-        Self { folder: Some(folder), is_on: format.has_links().into(), ..Self::default() }
-    }
-
-    pub(super) fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Acquire)
-    }
-
-    /// Changes the format of the folder, so that it may contain links. Blocks.
-    pub(super) fn turn_on(&self) -> io::Result<()> {
-        let _changing = self.format_lock.lock();
-        if let Some(folder) = self.folder.as_ref().filter(|_| !self.is_on()) {
-            format_file::write(folder, &DataFormat::with_links())?;
-            tracing::info!(
-                "messages for several shared groups are now stored once; earlier releases cannot \
-                 open this data folder any more"
-            );
-        }
-        self.is_on.store(true, Ordering::Release);
-        Ok(())
-    }
-
-    /// The format of all data that has been written so far.
-    pub(super) fn format(&self) -> DataFormat {
-        if self.is_on() { DataFormat::with_links() } else { DataFormat::current() }
-    }
-
     /// Decides how to store a record. Returns the record for the dispatcher, the body of its frame,
     /// and the callback for the append. `applied` is the end of the applied frames.
     pub(super) fn prepare(
@@ -192,7 +158,7 @@ impl Links {
         applied: &Arc<AtomicLogOffset>,
     ) -> (AddressedRecord, Bytes, Arc<dyn AppendCallback>) {
         let full_body = record.batch().body().clone();
-        let Some(link) = self.is_on().then(|| Link::to(record.batch())).flatten() else {
+        let Some(link) = Link::to(record.batch()) else {
             return (record, full_body, callback);
         };
         let pinned = self.try_pin(&link, record.copies(), queues);

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
-    AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, BoxFuture, Committed,
-    DecisionKey, Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
+    AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, Committed, DecisionKey,
+    Durability, LocalLog, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
 };
-use sluice_telemetry::Throttle;
 use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
@@ -27,8 +26,6 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 /// The decisions about which member of a shared group receives a message, each with the log
 /// position of that member's copy.
 pub(super) type GroupDecisions = Vec<(Position, DecisionKey)>;
-
-static FORMAT_LOG: Throttle = Throttle::per_minute();
 
 #[derive(Debug)]
 pub(super) struct EmbeddedLog {
@@ -100,21 +97,6 @@ impl LocalLog for EmbeddedLog {
         let decoded = Some(Decoded::Addressed(LogItem::Addressed(record)));
         let frame = Frame { kind: FrameKind::Addressed, metadata, body, decoded };
         self.wal.submit(frame, Durability::Durable, callback, append_id);
-    }
-
-    fn repeats_messages(&self) -> bool {
-        !self.engine.links.is_on()
-    }
-
-    fn start_linking(&self) -> BoxFuture<'_, ()> {
-        let links = Arc::clone(&self.engine.links);
-        Box::pin(async move {
-            if let Ok(Err(error)) = self.driver.run_blocking(move || Ok(links.turn_on())).await
-                && let Some(suppressed) = FORMAT_LOG.ready()
-            {
-                tracing::warn!(%error, suppressed, "cannot write the FORMAT file; will retry");
-            }
-        })
     }
 
     fn is_freeing_space(&self) -> bool {

@@ -35,9 +35,7 @@ use super::history_reader::reader::EmbeddedHistory;
 use super::links::{Link, Links};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
-use super::records::{
-    CHECKPOINT_KEY, Checkpoint, chunk_list_key, has_originals, read_chunk_list, read_queue,
-};
+use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
 use super::retention::RetentionProgress;
 use super::startup_progress::StartupProgress;
 use super::state_files::files::io_error;
@@ -75,7 +73,7 @@ impl Embedded {
     pub fn open(path: &Path, settings: EmbeddedSettings) -> Result<(Self, Stores), StorageError> {
         let lock = FolderLock::take(path)?;
         refuse_unfinished_repair(path)?;
-        let format = format_file::check(path).map_err(with_advice)?;
+        let has_current_format = format_file::check(path).map_err(with_advice)?;
         lock.check_not_copied(path)?;
         finish_restore(path).map_err(|error| {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
@@ -86,7 +84,7 @@ impl Embedded {
             tracing::warn!(description, "ignoring damaged or incomplete data");
         }
         // Everything above only reads, apart from completing a restore.
-        if format.is_none() {
+        if !has_current_format {
             format_file::write(path, &DataFormat::current()).map_err(io_error(path))?;
         }
         lock.mark_in_use().map_err(io_error(path))?;
@@ -99,8 +97,7 @@ impl Embedded {
             }
             None => FjallDatabase::open(&path.join("state"), settings.cache_bytes),
         }?;
-        let links = Links::new(path.to_owned(), &format.unwrap_or_else(DataFormat::current));
-        let recovered = recover(&disk, Some(log), &database, links, &settings, &startup)?;
+        let recovered = recover(&disk, Some(log), &database, &settings, &startup)?;
         let (embedded, stores) = start(recovered, Arc::new(database), settings, Driver::Thread)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
@@ -127,7 +124,7 @@ pub(super) fn build(
     driver: Driver,
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(&disk, None, &*database, Links::default(), &settings, startup)?;
+    let recovered = recover(&disk, None, &*database, &settings, startup)?;
     start(recovered, database, settings, driver)
 }
 
@@ -325,7 +322,6 @@ fn recover(
     disk: &Arc<dyn Disk>,
     checked: Option<CheckedLog>,
     database: &dyn Database,
-    links: Links,
     settings: &EmbeddedSettings,
     startup: &StartupProgress,
 ) -> Result<RecoveredEngine, StorageError> {
@@ -341,6 +337,7 @@ fn recover(
         None => check_log(disk, stored_checkpoint.as_ref())?,
     };
     let recorder = Arc::new(Recorder::load(database, applied, settings.max_unsaved_row_bytes)?);
+    let links = Arc::new(Links::default());
     let mut decided = GroupDecisions::new();
     startup.step("replaying the log");
     let wal = Wal::recover(checked, settings.wal.clone(), &mut |offset, kind, metadata, body| {
@@ -373,7 +370,7 @@ fn recover(
     }
     convert_queues(database, &queues)?;
     queues.index_pointers();
-    resume_links(&links, &wal, &queues)?;
+    links.close_below(wal.first());
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
     // incarnation before the first frame is written, for `check_log`.
     let log = wal.incarnation();
@@ -382,18 +379,7 @@ fn recover(
     changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
     database.commit(changes)?;
     database.sync()?;
-    Ok(RecoveredEngine { wal, tables, queues, recorder, links: links.into(), checkpoint, decided })
-}
-
-/// Also corrects the format of a folder that has links, because a repair may have replaced it.
-fn resume_links(links: &Links, wal: &Wal, queues: &Queues) -> Result<(), StorageError> {
-    links.close_below(wal.first());
-    let has_links = links.lowest_pinned().is_some()
-        || queues.shards().any(|shard| {
-            shard.lock().queues.values().any(|queue| has_originals(queue.chunks().list()))
-        });
-    let failed = |error| StorageError::Unavailable(format!("cannot write FORMAT: {error}"));
-    if has_links { links.turn_on().map_err(failed) } else { Ok(()) }
+    Ok(RecoveredEngine { wal, tables, queues, recorder, links, checkpoint, decided })
 }
 
 fn load_queues(

@@ -222,9 +222,6 @@ pub(crate) async fn append_all<'a>(
     let mut appended = AppendedRecords::default();
     while !appends.is_empty() {
         let (first, rest) = appends.split_at(count_within_limit(appends));
-        if log.repeats_messages() && lacks_room(log, first.iter()).is_some() {
-            log.start_linking().await;
-        }
         append_together(log, first, decisions.as_deref_mut(), &mut appended).await;
         appends = rest;
     }

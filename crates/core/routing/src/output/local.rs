@@ -70,7 +70,6 @@ impl Output {
         let mut tokens = self.stages.limits.reserve_tokens(matches).await;
         let AddressedWork { mut writes, mut returned } =
             self.addressed_copies(batch, range, decisions);
-        self.stages.pick_log.prepare_for(batch, matches).await;
         picks.add_backlogged(batch, &matches.backlogged);
         let Stages { limits, sender, store, pick_log, .. } = &self.stages;
         // Shared-group copies that their recipient cannot take. They go to the backlogs.

@@ -1,14 +1,12 @@
 //! Writes the recipients of shared-group messages to the log, so that a replay does not pick
 //! different ones (INV-2).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
-    AddressedCopy, AddressedRecord, CopyOrigin, DecisionKey, LocalLog, LogBatch, MessageRef,
-    QueueKey,
+    AddressedCopy, CopyOrigin, DecisionKey, LocalLog, LogBatch, MessageRef, QueueKey,
 };
 
 use super::drops::count_without_recipient;
@@ -17,16 +15,9 @@ use crate::addressed::append::{AddressedAppend, Destination, append_all, backlog
 use crate::addressed::decisions::Decisions;
 use crate::groups::backlogs::GroupBacklogs;
 use crate::groups::members::GroupMembers;
-use crate::matching::copies::{
-    BackloggedMessage, MatchedCopies, MessageCopy, publishes_at, source_of,
-};
+use crate::matching::copies::{BackloggedMessage, MessageCopy, publishes_at, source_of};
 use crate::moves::returns::Returns;
 use crate::replay::Replay;
-
-/// The log starts to use links when the copies of a batch for shared groups reach this multiple of
-/// its size, or exceed its size by this many bytes. Until then, earlier releases can read it.
-const MAX_REPETITIONS: usize = 8;
-const MAX_REPEATED_BYTES: usize = 1 << 20;
 
 /// Log records that say which member or backlog gets each message of a shared group. The picks take
 /// effect when the dispatcher reads these records.
@@ -144,14 +135,6 @@ impl PickLog {
         }
     }
 
-    /// Makes the log store a message only once from now on, if one of these goes to many groups.
-    /// Members without a queue count too, because they may return their copies.
-    pub(super) async fn prepare_for(&self, batch: &LogBatch, matches: &MatchedCopies) {
-        if self.log.repeats_messages() && has_many_group_copies(batch, matches) {
-            self.log.start_linking().await;
-        }
-    }
-
     /// Redirects copies to the backlogs of their groups. The caller appends the result to the log.
     pub(super) fn to_backlogs(
         &self,
@@ -171,25 +154,4 @@ impl PickLog {
         };
         copies.into_iter().filter_map(message).collect()
     }
-}
-
-fn has_many_group_copies(batch: &LogBatch, matches: &MatchedCopies) -> bool {
-    let members = matches.iter().filter(|recipient| recipient.has_group_copies);
-    let picked =
-        members.flat_map(|member| member.copies.as_slice()).filter(|copy| copy.must_redeliver());
-    let picked = picked.map(|copy| (copy.item as usize, copy.index as usize));
-    let backlogged = matches.backlogged.iter().map(|message| (message.item, message.index));
-    let mut bytes_by_item = BTreeMap::<usize, usize>::new();
-    picked.chain(backlogged).any(|(item, index)| {
-        let publishes = publishes_at(batch, item).1;
-        let size = publishes.body().len();
-        if size < AddressedRecord::MIN_LINKED_BYTES {
-            return false;
-        }
-        // Each record repeats the header, with a client ID of any length.
-        let [header, message] = publishes.encoded_parts(index..index + 1);
-        let bytes = bytes_by_item.entry(item).or_default();
-        *bytes += message.len() + header.len().div_ceil(publishes.len());
-        *bytes >= (size * MAX_REPETITIONS).min(size + MAX_REPEATED_BYTES)
-    })
 }

@@ -22,7 +22,7 @@ pub struct ClusterBackupWriter<'a> {
 
 impl<'a> ClusterBackupWriter<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
-        let format = DataFormat::current();
+        let format = DataFormat::cluster_backup();
         let info = BackupInfo { created_at_ms: wall_ms(), format, expected_bytes: 0 };
         let mut out = BlockWriter::new(out, FORMAT_VERSION)?;
         out.block(BlockKind::Info, &info.encode())?;

@@ -21,7 +21,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sluice_storage::{HistoryPolicy, LogOffset, StorageError};
+use sluice_storage::{DataFormat, HistoryPolicy, LogOffset, StorageError};
 use sluice_storage_io::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
@@ -98,7 +98,7 @@ impl Backups {
             spaces.iter().map(|(space, _)| checkpointer.database.bytes(*space)).sum();
         let info = BackupInfo {
             created_at_ms: wall_ms(),
-            format: checkpointer.links.format(),
+            format: DataFormat::current(),
             expected_bytes: log_bytes + database_bytes,
         };
         Ok(Some(Backup {

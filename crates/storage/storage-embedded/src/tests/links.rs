@@ -11,7 +11,7 @@ use sluice_storage::{
     QueuedMessage, SourceId, SourceQueue, pending_append,
 };
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{FIRST, device_queue, text};
+use sluice_storage_testing::contract::{FIRST, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{Random, SimDisk};
 use tempfile::TempDir;
 
@@ -132,7 +132,6 @@ async fn a_message_is_stored_once_while_it_is_picked_relocated_and_moved() {
     const QUEUES: u64 = 20;
     let payload = "m".repeat(100_000);
     let mut engine = Harness::new(small_log());
-    engine.log().start_linking().await;
     engine.open_queues(2 * QUEUES).await;
     let message = engine.publish_and_route(&["another one", &payload]).await;
     let log_bytes = |engine: &Harness| -> u64 {
@@ -172,7 +171,6 @@ async fn a_message_is_stored_once_while_it_is_picked_relocated_and_moved() {
 async fn a_message_that_only_members_remember_is_written_again_once() {
     let payload = "m".repeat(100_000);
     let mut engine = Harness::new(small_log());
-    engine.log().start_linking().await;
     engine.open_queues(10).await;
     let message = engine.publish_and_route(&[&payload]).await;
     engine.turn_over().await;
@@ -199,7 +197,6 @@ async fn every_linked_message_stays_readable() {
         engine.open_queues(QUEUES).await;
         let (mut remembered, mut expected) = (Vec::new(), BTreeSet::new());
         for step in 0..150 {
-            engine.log().start_linking().await;
             let (from, to) = (random.below(QUEUES), random.below(QUEUES));
             match random.below(12) {
                 0..=2 => {
@@ -262,15 +259,20 @@ fn small_disk(reserves_space: bool) -> Harness {
     Harness::with_storage(disk, Arc::default(), settings)
 }
 
+/// A message that has no original in the log, so its copy contains it.
+fn unlinked(payload: &str) -> MessageRef {
+    MessageRef::new(batch_of("p", &[payload], None), 0)
+}
+
 #[tokio::test(start_paused = true)]
 async fn copies_leave_room_for_sessions_and_moves() {
     let mut engine = small_disk(true);
-    let message = engine.publish_and_route(&[&"m".repeat(100_000)]).await;
-    while engine.copy(&message, queue(0), picked()).await != AppendOutcome::NotStored {}
+    let payload = "m".repeat(100_000);
+    let message = engine.publish_and_route(&[&payload]).await;
+    while engine.copy(&unlinked(&payload), queue(0), picked()).await != AppendOutcome::NotStored {}
     assert!(engine.log().lacks_room(100_000).is_some());
     assert!(engine.embedded.checkpointer.wal.reserve().free_bytes() > DISK_BYTES / 48);
     engine.open_queues(500).await;
-    engine.log().start_linking().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let outcome = engine.copy(&message, queue(1), moved(queue(0), 1)).await;
     assert!(matches!(outcome, AppendOutcome::Stored(_)));
@@ -282,9 +284,10 @@ async fn removing_a_queue_frees_a_disk_that_copies_have_filled_completely() {
     let mut engine = small_disk(false);
     engine.open_queues(2).await;
     let quiet = engine.publish_and_route(&[&"q".repeat(500_000)]).await;
-    engine.copy(&quiet, queue(0), picked()).await;
-    let message = engine.publish_and_route(&[&"m".repeat(100_000)]).await;
-    while engine.copy(&message, queue(1), picked()).await != AppendOutcome::NotStored {}
+    engine.copy(&unlinked(&text(&quiet)), queue(0), picked()).await;
+    let payload = "m".repeat(100_000);
+    engine.publish_and_route(&[&payload]).await;
+    while engine.copy(&unlinked(&payload), queue(1), picked()).await != AppendOutcome::NotStored {}
     engine.settings.fit_disk(DISK_BYTES);
 
     let mut engine = engine.crash();

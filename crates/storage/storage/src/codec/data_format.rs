@@ -4,23 +4,15 @@
 //! Each kind of record has a version of its own. The overall version lets an older release refuse
 //! newer data before it writes anything, instead of failing at the first record that it cannot
 //! read.
-//!
-//! To change a format, let one release read the new format, and the next one write it. That way,
-//! two consecutive releases can use the same data, and an upgrade can be rolled back
-//! (docs/upgrades.md).
 
 use crate::operation::StorageError;
 
-/// The newest format of a data folder or a backup that this release can read.
-const READABLE_FORMAT: u32 = 3;
-/// The format in which this release writes them, until a node needs [`LINKS_FORMAT`].
-const WRITTEN_FORMAT: u32 = 1;
-/// The format of a data folder in which copies may be links to their original messages.
-const LINKS_FORMAT: u32 = 3;
+/// The format of a single node's data folder and backups. Earlier formats are read, too.
+const NODE_FORMAT: u32 = 3;
 /// The format of the data in Kafka and Redis.
 const CLUSTER_FORMAT: u32 = 2;
-
-const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT && LINKS_FORMAT <= READABLE_FORMAT);
+/// The format of a cluster's backups.
+const CLUSTER_BACKUP_FORMAT: u32 = 1;
 
 /// The format of the stored data, and the release that first wrote this format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,22 +24,15 @@ pub struct DataFormat {
 
 impl DataFormat {
     pub fn current() -> Self {
-        Self { number: WRITTEN_FORMAT, release: env!("CARGO_PKG_VERSION").to_owned() }
-    }
-
-    /// The suffix matters to builds that have the same version, but read only format 1. Without
-    /// it, they would take the new number for damage, and offer to repair the folder.
-    pub fn with_links() -> Self {
-        Self { number: LINKS_FORMAT, release: format!("{}+links", env!("CARGO_PKG_VERSION")) }
-    }
-
-    /// Whether a data folder or a backup in this format may contain links.
-    pub fn has_links(&self) -> bool {
-        self.number >= LINKS_FORMAT
+        Self { number: NODE_FORMAT, release: env!("CARGO_PKG_VERSION").to_owned() }
     }
 
     pub fn cluster() -> Self {
         Self { number: CLUSTER_FORMAT, ..Self::current() }
+    }
+
+    pub fn cluster_backup() -> Self {
+        Self { number: CLUSTER_BACKUP_FORMAT, ..Self::current() }
     }
 
     /// Encodes the format as a line of text, for example `1 0.1.0`.
@@ -69,7 +54,7 @@ impl DataFormat {
 
     /// Returns an error if this release cannot read the data in `location`.
     pub fn check(&self, location: &str) -> Result<(), StorageError> {
-        self.check_up_to(READABLE_FORMAT, location)
+        self.check_up_to(NODE_FORMAT, location)
     }
 
     /// Returns an error if this release can neither read nor convert the data of a cluster.
@@ -102,7 +87,7 @@ mod tests {
         let read = DataFormat::decode(&current.encode(), "x").expect("reads");
         assert_eq!(read, current);
         read.check("x").expect("is readable");
-        let newer = DataFormat::decode(&format!("{} 9.1.0\n", READABLE_FORMAT + 1), "the data");
+        let newer = DataFormat::decode(&format!("{} 9.1.0\n", NODE_FORMAT + 1), "the data");
         let refused = newer.expect("reads").check("the data").expect_err("refused").to_string();
         assert!(refused.contains("the data was written by Sluice 9.1.0"), "{refused}");
         assert!(DataFormat::decode("", "x").is_err() && DataFormat::decode("x y", "x").is_err());

@@ -86,9 +86,6 @@ pub struct AddressedRecord {
 impl AddressedRecord {
     /// A flag in the incarnation of moved copies: the receiving member has no durable queue.
     pub const NO_QUEUE: u64 = 1 << 63;
-    /// A smaller batch is never stored as a [link](crate::LocalLog::start_linking), which would
-    /// save little space, and cost a second read.
-    pub const MIN_LINKED_BYTES: usize = 512;
 
     /// A record with one copy for each message of the batch. Engines also use this to rebuild a
     /// record of any kind from its stored fields.

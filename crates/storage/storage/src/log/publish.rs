@@ -8,7 +8,6 @@ use super::consumer::{Committed, LogConsumer};
 use crate::append::{AppendCallback, Durability};
 use crate::facts::Journal;
 use crate::ids::Position;
-use crate::operation::BoxFuture;
 use crate::record::Batch;
 
 /// The log of all received PUBLISH packets. Each packet is written to the log before it is routed
@@ -63,26 +62,14 @@ pub trait PublishLog: Send + Sync {
 
 /// The log of a single node, which has one order for all records, and is read by the same process.
 pub trait LocalLog: PublishLog {
-    /// Appends a record for one queue or session. The append is durable.
+    /// Appends a record for one queue or session. The append is durable. The log may store a link
+    /// to the [original messages](crate::StoredAt) instead of repeating them.
     fn append_addressed(
         &self,
         record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     );
-
-    /// Whether the log repeats the messages of every addressed record. See [`Self::start_linking`].
-    fn repeats_messages(&self) -> bool {
-        false
-    }
-
-    /// From now on, the log stores an addressed record as a link to its
-    /// [original messages](crate::StoredAt), unless the record is smaller than
-    /// [`AddressedRecord::MIN_LINKED_BYTES`]. Earlier releases cannot read such a log, so call this
-    /// only when it is needed. If it fails, [`Self::repeats_messages`] remains `true`.
-    fn start_linking(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
 
     /// The disk is nearly full, but will soon have more room. Until then, heavy publishers must wait.
     fn is_freeing_space(&self) -> bool {
