@@ -77,12 +77,12 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(LogOffset, &[u8]), StorageError>
 
 // === queues ===
 
-const QUEUE_VERSION: u8 = 2;
-/// The versions of a queue record and of a separate list whose chunks include their `originals`.
-/// They are written only if a chunk has any.
-const LINKED_QUEUE_VERSION: u8 = 3;
-const LINKED_LIST_VERSION: u8 = 2;
-// The values for `QueueMeta::has_reader`. Earlier releases write the first, and ignore the field.
+const QUEUE_VERSION: u8 = 3;
+const LIST_VERSION: u8 = 2;
+/// The earlier versions of a queue record and of a separate list. Their chunks have no `originals`.
+const UNLINKED_QUEUE_VERSION: u8 = 2;
+const UNLINKED_LIST_VERSION: u8 = 1;
+// The values for `QueueMeta::has_reader`.
 const NO_READER: u64 = u64::MAX;
 const HAS_READER: u64 = u64::MAX - 1;
 /// Each queue has a list of its chunks (the records that store its entries). A list of up to this
@@ -94,7 +94,7 @@ const SEPARATE_LIST: u8 = u8::MAX;
 
 pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
-    out.push(if has_originals(chunks) { LINKED_QUEUE_VERSION } else { QUEUE_VERSION });
+    out.push(QUEUE_VERSION);
     out.put_u64_le(meta.number);
     out.put_u64_le(meta.incarnation.get());
     out.put_u64_le(meta.next_seq);
@@ -137,10 +137,6 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     out
 }
 
-pub(super) fn has_originals(chunks: &VecDeque<Chunk>) -> bool {
-    chunks.iter().any(|chunk| chunk.originals.is_some())
-}
-
 /// Whether the queue record contains the list of chunks.
 pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
     chunks.len() <= MAX_SHORT_LIST_CHUNKS
@@ -150,9 +146,11 @@ pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
 pub(super) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
-    let is_version_1 = bytes.first() == Some(&version_1::VERSION);
-    let is_linked = bytes.first() == Some(&LINKED_QUEUE_VERSION);
-    let version = if is_version_1 || is_linked { bytes[0] } else { QUEUE_VERSION };
+    let version = match bytes.first() {
+        Some(&earlier @ (version_1::VERSION | UNLINKED_QUEUE_VERSION)) => earlier,
+        _ => QUEUE_VERSION,
+    };
+    let is_version_1 = version == version_1::VERSION;
     let mut reader = FieldReader::open("queue record", bytes, version)?;
     let mut meta = QueueMeta {
         number: reader.u64()?,
@@ -190,7 +188,7 @@ pub(super) fn read_queue(
     let chunks = match is_version_1 {
         // The conversion creates the list before anything reads the queue.
         true => Some(VecDeque::new()),
-        false => read_short_list(&mut reader, &meta, is_linked)?,
+        false => read_short_list(&mut reader, &meta, version == QUEUE_VERSION)?,
     };
     while !reader.is_empty() {
         meta.extents.push(reader.u64()?, reader.u64()?);
@@ -219,16 +217,13 @@ fn read_short_list(
 /// previous chunk.
 fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
     let mut last = Chunk::new(0, LogOffset::ZERO);
-    let is_linked = has_originals(chunks);
     for chunk in chunks {
         put_varint(out, chunk.first - last.first);
         put_difference(out, chunk.min_offset.get(), last.min_offset.get());
-        if is_linked {
-            // No frame has offset 0.
-            let (lowest, highest) = chunk.originals.unwrap_or_default();
-            put_varint(out, lowest.get());
-            put_varint(out, highest - lowest);
-        }
+        // No frame has offset 0.
+        let (lowest, highest) = chunk.originals.unwrap_or_default();
+        put_varint(out, lowest.get());
+        put_varint(out, highest - lowest);
         last = *chunk;
     }
 }
@@ -261,21 +256,15 @@ pub(super) fn chunk_list_key(number: u64) -> Vec<u8> {
 }
 
 pub(super) fn chunk_list_record(chunks: &VecDeque<Chunk>) -> Vec<u8> {
-    let mut out = new_record(8 * chunks.len());
-    if has_originals(chunks) {
-        out[0] = LINKED_LIST_VERSION;
-    }
+    let mut out = vec![LIST_VERSION];
     put_chunks(&mut out, chunks);
     out
 }
 
 pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageError> {
-    const RECORD: &str = "list of queue chunks";
-    let is_linked = bytes.first() == Some(&LINKED_LIST_VERSION);
-    let mut reader = match is_linked {
-        true => FieldReader::open(RECORD, bytes, LINKED_LIST_VERSION)?,
-        false => open_record(RECORD, bytes)?,
-    };
+    let is_linked = bytes.first() != Some(&UNLINKED_LIST_VERSION);
+    let version = if is_linked { LIST_VERSION } else { UNLINKED_LIST_VERSION };
+    let mut reader = FieldReader::open("list of queue chunks", bytes, version)?;
     read_chunks(&mut reader, usize::MAX, is_linked)
 }
 

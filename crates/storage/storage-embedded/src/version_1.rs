@@ -1,8 +1,7 @@
 //! Reads queues in record version 1, which stored each entry in a record of its own.
 //!
 //! Such a record has the key of a chunk that begins with its entry, so it is read as a chunk with
-//! one entry. Recovery therefore needs no `conversion`, and a recovery that fails leaves queues
-//! that the previous release can still read.
+//! one entry. Recovery therefore needs no `conversion`.
 
 use bytes::Bytes;
 use sluice_storage::{GroupId, LogOffset, StorageError};
