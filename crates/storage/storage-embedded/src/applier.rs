@@ -8,14 +8,14 @@ use bytes::Bytes;
 use sluice_storage::{AtomicLogOffset, LogOffset, Row, StorageError, Table};
 use sluice_telemetry::clock::wall_ms;
 
-use super::checkpoint_trigger::CheckpointTrigger;
+use super::checkpoint::trigger::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
+use super::database::records::Checkpoint;
 use super::format::{read_durable_rows, read_rows, read_unsynced_flag};
 use super::history::recorder::Recorder;
 use super::links::Link;
 use super::log_items::log_item;
 use super::queues::Queues;
-use super::records::Checkpoint;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::{Applier, Decoded, Frame, FrameKind};
 

@@ -5,6 +5,22 @@
 //! tables and queues in a fjall database. After a crash, the engine replays the part of the log
 //! that the last checkpoint does not cover.
 //!
+//! # Modules
+//!
+//! | folder | job |
+//! |---|---|
+//! | `wal` | the write-ahead log |
+//! | `database` | the state database |
+//! | `chunks` | the stored form of a queue's entries |
+//! | `queue` | one queue, as a state machine |
+//! | `queues` | all queues, with their locks and shared budgets |
+//! | `checkpoint` | saves tables and queues, and frees space in the log and the database |
+//! | `history`, `history_reader` | write and read the message history |
+//! | `stores` | implements the traits of the log and the queues |
+//! | `folder`, `backup`, `repair` | check, copy and repair a data folder |
+//!
+//! `start` connects these parts.
+//!
 //! # Tasks
 //!
 //! | name | number | job |
@@ -14,68 +30,39 @@
 //!
 //! # Steps of a PUBLISH
 //!
-//! The numbers appear as `step=N` in the trace log. In step 5, `publish_log` submits a batch to the
-//! log thread. In **step 6**, that thread writes the batches of all connections, syncs once, and
-//! invokes each callback (`write_frames` in `wal/writer.rs`). Once a batch is stored, `applier`
+//! The numbers appear as `step=N` in the trace log. In step 5, `stores::publish_log` submits a batch
+//! to the log thread. In **step 6**, that thread writes the batches of all connections, syncs once,
+//! and invokes each callback (`write_frames` in `wal/writer.rs`). Once a batch is stored, `applier`
 //! puts it into the dispatcher's buffer (`consumer_buffer`). Steps 9 and 12 add a copy to a queue
-//! and remove it (`durable_queues`). The dispatcher's commit is stored at the next checkpoint.
+//! and remove it (`stores::durable_queues`). The dispatcher's commit is stored at the next
+//! checkpoint.
 
 mod applier;
 mod backup;
-mod bursts;
-mod check;
 mod checkpoint;
-mod checkpoint_trigger;
-mod chunk_entry;
 mod chunks;
-mod cold_read;
-mod consumer;
 mod consumer_buffer;
-mod conversion;
 mod damage;
-mod database_size;
-mod disk_pressure;
+mod database;
 mod driver;
-mod durable_queues;
 mod event_files;
-mod expiry_order;
-mod fjall_database;
-mod fjall_journal;
+mod folder;
 mod format;
-mod format_file;
 mod history;
 mod history_reader;
-mod keyspaces;
 mod links;
-mod log_hold;
 mod log_items;
-mod long_keys;
-mod losses;
-mod pointer_index;
-mod pointers;
 mod private_folders;
-mod publish_log;
 mod queue;
-mod queue_bytes;
-mod queue_limits;
-mod queue_log;
-mod queue_meta;
 mod queues;
-mod records;
-mod relocated;
 mod repair;
-mod retention;
 mod settings;
 mod start;
 mod startup_progress;
-mod state_files;
+mod stores;
 mod tables;
-mod tenant_usage;
 #[cfg(test)]
 mod tests;
-mod unfinished_repair;
-mod unused_segments;
-mod version_1;
 pub mod wal;
 
 use std::path::Path;
@@ -88,15 +75,15 @@ pub use self::backup::{
     Backup, BackupError, BackupInfo, BackupReader, Backups, ClusterBackupWriter, ClusterItem,
     Contents, RemoveWills,
 };
+pub use self::database::fjall_database::STATE_FILES;
 #[cfg(any(test, feature = "test-util"))]
-pub use self::conversion::convert_as_version_1;
+pub use self::database::state_files::parse_as_state_files;
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
-pub use self::fjall_database::STATE_FILES;
+#[cfg(any(test, feature = "test-util"))]
+pub use self::queues::conversion::convert_as_version_1;
 pub use self::repair::Repair;
 pub use self::settings::EmbeddedSettings;
-#[cfg(any(test, feature = "test-util"))]
-pub use self::state_files::parse_as_state_files;
 pub use self::wal::SyncMode;
 
 use self::checkpoint::{CheckpointKind, Checkpointer};

@@ -24,9 +24,9 @@ use sluice_storage::{
     FieldReader, LogOffset, StorageError, StoredAt,
 };
 
-use super::cold_read::MessageReader;
+use super::chunks::cold_read::MessageReader;
 use super::format::read_addressed_frame;
-use super::losses::Place;
+use super::queue::losses::Place;
 use super::queues::Queues;
 
 /// The first byte of a link's body. A batch begins with its version instead.

@@ -18,31 +18,33 @@ use tokio::time::Instant;
 
 use super::applier::{FrameApplier, replay, replay_history};
 use super::backup::finish_restore;
-use super::check::{CheckedFolder, check_log, replay_from, with_advice};
+use super::checkpoint::retention::RetentionProgress;
+use super::checkpoint::trigger::CheckpointDelays;
 use super::checkpoint::{CheckpointKind, CheckpointProgress, Checkpointer};
-use super::checkpoint_trigger::CheckpointDelays;
-use super::chunk_entry::MessageLocation;
 use super::chunks::Chunk;
-use super::cold_read::visit_stored_chunks;
+use super::chunks::cold_read::visit_stored_chunks;
+use super::chunks::entry::MessageLocation;
 use super::consumer_buffer::ConsumerBuffer;
-use super::conversion::convert_queues;
-use super::durable_queues::{EmbeddedQueues, PAGE_READS};
-use super::fjall_database::FjallDatabase;
+use super::database::fjall_database::FjallDatabase;
+use super::database::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key};
+use super::database::state_files::files::io_error;
+use super::folder::check::{CheckedFolder, check_log, replay_from, with_advice};
+use super::folder::format_file;
+use super::folder::unfinished_repair::refuse_unfinished_repair;
 use super::format::{read_addressed_frame, read_key};
 use super::history::recorder::Recorder;
 use super::history::saver::Saver;
 use super::history_reader::reader::EmbeddedHistory;
 use super::links::{Link, Links};
-use super::publish_log::{EmbeddedLog, GroupDecisions};
+use super::queue::records::{read_chunk_list, read_queue};
 use super::queues::Queues;
-use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
-use super::retention::RetentionProgress;
+use super::queues::conversion::convert_queues;
 use super::startup_progress::StartupProgress;
-use super::state_files::files::io_error;
+use super::stores::durable_queues::{EmbeddedQueues, PAGE_READS};
+use super::stores::publish_log::{EmbeddedLog, GroupDecisions};
 use super::tables::{EmbeddedTables, Tables};
-use super::unfinished_repair::refuse_unfinished_repair;
 use super::wal::{CheckedLog, FolderLock, Frame, FrameKind, Wal};
-use super::{Driver, Embedded, EmbeddedSettings, format_file, private_folders};
+use super::{Driver, Embedded, EmbeddedSettings, private_folders};
 
 /// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
 /// times this factor. This limits the CPU time that checkpoints use when many queues are busy.

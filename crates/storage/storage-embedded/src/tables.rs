@@ -15,8 +15,8 @@ use sluice_storage::{
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_telemetry::Throttle;
 
+use super::database::records::{read_row, row_record};
 use super::format::rows_frame;
-use super::records::{read_row, row_record};
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
 /// The tables that routing uses. After a crash, the dispatcher routes the log again from its last

@@ -9,8 +9,8 @@ use sluice_telemetry::clock::wall_ms;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, BackupSink, Contents};
-use crate::checkpoint::BATCH_BYTES;
-use crate::keyspaces::keyspace_name;
+use crate::database::BATCH_BYTES;
+use crate::database::keyspaces::keyspace_name;
 
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {

@@ -15,10 +15,10 @@ use sluice_storage::{
 use sluice_storage_io::Space;
 
 use super::needs::Needs;
+use crate::database::relocated::{decode_relocated, encode_relocated, relocated_offset};
 use crate::format::{read_rows, rows_frame};
 use crate::history::notes::{self, Change, Kind, RowNote};
 use crate::links::Link;
-use crate::relocated::{decode_relocated, encode_relocated, relocated_offset};
 use crate::wal::FrameKind;
 
 /// Removes the Wills from the value of a session's row.

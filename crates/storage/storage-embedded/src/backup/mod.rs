@@ -28,10 +28,11 @@ use sluice_telemetry::clock::wall_ms;
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use self::filter::Filter;
 use self::needs::Needs;
-use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
-use super::keyspaces::keyspace_name;
-use super::log_hold::LogHold;
-use super::losses::Place;
+use super::checkpoint::log_hold::LogHold;
+use super::checkpoint::{CheckpointKind, Checkpointer};
+use super::database::BATCH_BYTES;
+use super::database::keyspaces::keyspace_name;
+use super::queue::losses::Place;
 use super::wal::SegmentInfo;
 
 pub use self::cluster::{ClusterBackupWriter, ClusterItem};

@@ -8,11 +8,12 @@ use sluice_storage::{LogOffset, QueueKey, SeqSet, StorageError, is_integration};
 use sluice_storage_io::{Rows, Space};
 
 use crate::chunks::visit_chunk;
+use crate::database::long_keys;
+use crate::database::records::{chunk_first_seq, chunk_queue_number, read_row};
 use crate::format::read_key;
-use crate::long_keys;
-use crate::losses::Place;
-use crate::queue_meta::QueueMeta;
-use crate::records::{chunk_first_seq, chunk_queue_number, read_queue, read_row};
+use crate::queue::losses::Place;
+use crate::queue::meta::QueueMeta;
+use crate::queue::records::read_queue;
 
 /// No message takes fewer bytes in its frame.
 const MIN_MESSAGE_BYTES: u64 = 13;

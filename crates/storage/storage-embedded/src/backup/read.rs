@@ -6,7 +6,7 @@ use sluice_storage::{FieldReader, Table};
 use sluice_storage_io::Space;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockReader, FIRST_VERSION, read_row};
-use crate::keyspaces::space_of;
+use crate::database::keyspaces::space_of;
 
 /// What a complete backup contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

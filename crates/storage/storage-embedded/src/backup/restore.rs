@@ -16,12 +16,13 @@ use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::file::BackupError;
 use super::read::{BackupReader, BackupSink, Contents};
-use crate::checkpoint::BATCH_BYTES;
-use crate::fjall_database::FjallDatabase;
-use crate::records::row_record;
-use crate::unfinished_repair::refuse_unfinished_repair;
+use crate::database::BATCH_BYTES;
+use crate::database::fjall_database::FjallDatabase;
+use crate::database::records::row_record;
+use crate::folder::format_file;
+use crate::folder::unfinished_repair::refuse_unfinished_repair;
+use crate::private_folders;
 use crate::wal::FolderLock;
-use crate::{format_file, private_folders};
 
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";

@@ -8,18 +8,18 @@ use sluice_storage::{StorageError, Table};
 use sluice_storage_io::Space;
 use tokio::time::Instant;
 
-use super::checkpoint::Checkpointer;
+use super::Checkpointer;
 use super::retention::RetentionProgress;
-use super::settings::MAX_COMPACTION_BYTES;
+use crate::settings::MAX_COMPACTION_BYTES;
 
 /// While the disk is full, a space that has changed is compacted at this interval.
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) type CompactedSizes = BTreeMap<Space, CompactedSize>;
+pub(crate) type CompactedSizes = BTreeMap<Space, CompactedSize>;
 
 /// The result of the last compaction of a space.
 #[derive(Debug, Default)]
-pub(super) struct CompactedSize {
+pub(crate) struct CompactedSize {
     bytes: u64,
     /// The part of `bytes` that may still be needed.
     live_bytes: u64,
@@ -33,7 +33,7 @@ fn spaces() -> impl Iterator<Item = Space> {
 
 impl Checkpointer {
     /// Frees the space of old data, and tells the log how much room the next compaction may need.
-    pub(super) fn shrink_database(
+    pub(crate) fn shrink_database(
         &self,
         retention: &mut RetentionProgress,
     ) -> Result<(), StorageError> {

@@ -8,6 +8,15 @@
 //!
 //! The module `queue` explains the terms *chunk* and *cold entry*.
 
+mod database_size;
+mod disk_pressure;
+pub(crate) mod log_hold;
+mod pointers;
+pub(crate) mod retention;
+mod tenant_usage;
+pub(crate) mod trigger;
+mod unused_segments;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,30 +29,26 @@ use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::checkpoint_trigger::CheckpointTrigger;
-use super::chunks::{Chunk, PageSources};
-use super::cold_read::{PageRequest, entries};
-use super::consumer_buffer::ConsumerBuffer;
-use super::damage::Damage;
-use super::format::key_bytes;
-use super::history::recorder::Recorder;
-use super::history::saver::Saver;
-use super::links::Links;
-use super::queue::Queue;
-use super::queue_log::{log_range, submit_removal};
-use super::queue_meta::{ChunkChanges, Evict, Expiry, QueueMeta};
-use super::queues::{QueueShard, Queues};
-use super::records::{
-    CHECKPOINT_KEY, Checkpoint, chunk_key, chunk_list_key, chunk_list_record, has_short_list,
-    queue_record, read_queue,
-};
-use super::retention::RetentionProgress;
-use super::settings::EmbeddedSettings;
-use super::tables::{ROUTING_TABLES, Tables};
-use super::wal::Wal;
-
-/// The approximate size of one batch of database writes, and of one block of a backup.
-pub(super) const BATCH_BYTES: usize = 1 << 20;
+use self::retention::RetentionProgress;
+use self::trigger::CheckpointTrigger;
+use crate::chunks::cold_read::{PageRequest, entries};
+use crate::chunks::{Chunk, PageSources};
+use crate::consumer_buffer::ConsumerBuffer;
+use crate::damage::Damage;
+use crate::database::BATCH_BYTES;
+use crate::database::records::{CHECKPOINT_KEY, Checkpoint, chunk_key, chunk_list_key};
+use crate::format::key_bytes;
+use crate::history::recorder::Recorder;
+use crate::history::saver::Saver;
+use crate::links::Links;
+use crate::queue::Queue;
+use crate::queue::meta::{ChunkChanges, Evict, Expiry, QueueMeta};
+use crate::queue::records::{chunk_list_record, has_short_list, queue_record, read_queue};
+use crate::queues::log::{log_range, submit_removal};
+use crate::queues::{QueueShard, Queues};
+use crate::settings::EmbeddedSettings;
+use crate::tables::{ROUTING_TABLES, Tables};
+use crate::wal::Wal;
 
 /// An expiry scan stops once it has read this many entries from a full queue (they need 32 MB of
 /// memory), or has removed this many from all APPLICATION queues together.
@@ -52,7 +57,7 @@ const MAX_SCAN_ENTRIES: usize = 1_000_000;
 const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CheckpointKind {
+pub(crate) enum CheckpointKind {
     /// Stores the changes, but keeps queued messages in memory, because subscribers that are
     /// slightly behind still need them. If memory is short, every kind of checkpoint evicts them.
     Early,
@@ -64,45 +69,45 @@ pub(super) enum CheckpointKind {
 }
 
 #[derive(Debug)]
-pub(super) struct Checkpointer {
-    pub(super) database: Arc<dyn Database>,
-    pub(super) tables: Arc<Tables>,
-    pub(super) queues: Arc<Queues>,
-    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
-    pub(super) recorder: Arc<Recorder>,
-    pub(super) saver: Saver,
-    pub(super) links: Arc<Links>,
-    pub(super) wal: Wal,
+pub(crate) struct Checkpointer {
+    pub(crate) database: Arc<dyn Database>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) consumer_buffer: Arc<ConsumerBuffer>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) saver: Saver,
+    pub(crate) links: Arc<Links>,
+    pub(crate) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
-    pub(super) applied: Arc<AtomicLogOffset>,
-    pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub(crate) applied: Arc<AtomicLogOffset>,
+    pub(crate) checkpoint_trigger: Arc<CheckpointTrigger>,
     /// The error message of the last checkpoint, if it failed.
-    pub(super) problem: Arc<Mutex<Option<String>>>,
-    pub(super) damage: Arc<Damage>,
-    pub(super) sync_every: Duration,
+    pub(crate) problem: Arc<Mutex<Option<String>>>,
+    pub(crate) damage: Arc<Damage>,
+    pub(crate) sync_every: Duration,
     /// If the log is larger than this, its oldest segments are removed. Messages that queues still
     /// need are first copied into the database.
-    pub(super) max_log_bytes: u64,
-    pub(super) progress: Mutex<CheckpointProgress>,
+    pub(crate) max_log_bytes: u64,
+    pub(crate) progress: Mutex<CheckpointProgress>,
 }
 
 /// The state that one checkpoint passes to the next.
 #[derive(Debug)]
-pub(super) struct CheckpointProgress {
-    pub(super) last: Checkpoint,
+pub(crate) struct CheckpointProgress {
+    pub(crate) last: Checkpoint,
     /// When the database was last synced.
-    pub(super) synced: Instant,
+    pub(crate) synced: Instant,
     /// The synced database covers the log up to this offset.
-    pub(super) synced_to: LogOffset,
+    pub(crate) synced_to: LogOffset,
     /// The database has changed since the last sync.
-    pub(super) unsynced: bool,
-    pub(super) retention: RetentionProgress,
+    pub(crate) unsynced: bool,
+    pub(crate) retention: RetentionProgress,
     /// When the last scan of the APPLICATION queues for expired entries ended.
-    pub(super) scanned: Instant,
+    pub(crate) scanned: Instant,
     /// When the queues of tenants are counted next.
-    pub(super) count_due: Instant,
+    pub(crate) count_due: Instant,
     /// Set while a checkpoint runs. It stays set if the checkpoint panics.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
 }
 
 const PANIC_PROBLEM: &str = "a checkpoint has crashed; restart the node";
@@ -130,12 +135,12 @@ struct WrittenQueue {
 }
 
 impl Checkpointer {
-    pub(super) fn settings(&self) -> &EmbeddedSettings {
+    pub(crate) fn settings(&self) -> &EmbeddedSettings {
         &self.consumer_buffer.settings
     }
 
     /// Writes one checkpoint. Sets `problem` if it fails, and clears it if it succeeds.
-    pub(super) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
+    pub(crate) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
         let started = Instant::now();
         let mut progress = self.progress.lock();
         // After a panic, only the log has the changes that the checkpoint was writing. Another
@@ -426,7 +431,7 @@ impl Checkpointer {
     }
 
     /// The queue as the database has it, unless the record belongs to another one with this key.
-    pub(super) fn stored_queue(
+    pub(crate) fn stored_queue(
         &self,
         key: &QueueKey,
         number: u64,

@@ -5,15 +5,15 @@ use std::ops::{ControlFlow, Range};
 use ahash::AHashSet;
 use sluice_storage::{LogOffset, QueueKey, StorageError};
 
-use super::checkpoint::Checkpointer;
-use super::chunk_entry::{ChunkEntry, MessageLocation};
-use super::cold_read::visit_stored_chunks;
-use super::pointer_index::chunks_pointing_into;
-use super::queue::Queue;
-use super::queues::QueueShard;
+use super::Checkpointer;
+use crate::chunks::cold_read::visit_stored_chunks;
+use crate::chunks::entry::{ChunkEntry, MessageLocation};
+use crate::queue::Queue;
+use crate::queues::QueueShard;
+use crate::queues::pointer_index::chunks_pointing_into;
 
 impl Checkpointer {
-    pub(super) fn may_point_into(&self, range: &Range<LogOffset>) -> bool {
+    pub(crate) fn may_point_into(&self, range: &Range<LogOffset>) -> bool {
         self.visit_candidates(range, |_, _, _| ControlFlow::Break(())).is_break()
             || !self.links.pinned(range).is_empty()
     }
@@ -43,7 +43,7 @@ impl Checkpointer {
 
     /// Raises the queues in the index that are listed below the start of the log. All entries that
     /// the index knows must be in the database.
-    pub(super) fn update_pointer_index(&self) -> Result<(), StorageError> {
+    pub(crate) fn update_pointer_index(&self) -> Result<(), StorageError> {
         let rest = self.wal.first()..LogOffset::MAX;
         for shard in self.queues.shards() {
             loop {
@@ -85,7 +85,7 @@ impl Checkpointer {
     /// The messages in this part of the log that queues point to, as log offset and index in the
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
     /// because a crash would restore them, and the messages that links have pinned.
-    pub(super) fn needed_messages(
+    pub(crate) fn needed_messages(
         &self,
         range: &Range<LogOffset>,
     ) -> Result<Vec<(LogOffset, u32)>, StorageError> {
@@ -97,7 +97,7 @@ impl Checkpointer {
     }
 
     /// Visits the same messages as [`Self::needed_messages`], in any order, and some repeatedly.
-    pub(super) fn visit_needed(
+    pub(crate) fn visit_needed(
         &self,
         range: &Range<LogOffset>,
         mut visit: impl FnMut((LogOffset, u32)),
@@ -109,7 +109,7 @@ impl Checkpointer {
 
     /// Visits the stored entries that point into this part of the log. Each comes with the key and
     /// the number of its queue, and with its sequence number.
-    pub(super) fn visit_pointers(
+    pub(crate) fn visit_pointers(
         &self,
         range: &Range<LogOffset>,
         mut visit: impl FnMut(&QueueKey, u64, u64, (LogOffset, u32)),

@@ -2,9 +2,9 @@
 //!
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
-//! *relocated*: copied into the database (see `relocated`). A *sweep* later deletes the copies that
-//! are no longer needed. Messages that have not been dispatched yet are never removed (IN-8), nor
-//! are segments that a running backup or the message history needs.
+//! *relocated*: copied into the database (see `database::relocated`). A *sweep* later deletes the
+//! copies that are no longer needed. Messages that have not been dispatched yet are never removed
+//! (IN-8), nor are segments that a running backup or the message history needs.
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
@@ -17,14 +17,17 @@ use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
 use tokio::time::Instant;
 
-use super::checkpoint::{BATCH_BYTES, Checkpointer};
-use super::cold_read::MessageReader;
+use super::Checkpointer;
 use super::database_size::CompactedSizes;
 use super::disk_pressure::{QueueSizes, needs_sizes};
 use super::log_hold::LogHold;
-use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
-use super::settings::MAX_COMPACTION_BYTES;
-use super::wal::SegmentInfo;
+use crate::chunks::cold_read::MessageReader;
+use crate::database::BATCH_BYTES;
+use crate::database::relocated::{
+    read_relocated, relocated_key, relocated_offset, relocated_record,
+};
+use crate::settings::MAX_COMPACTION_BYTES;
+use crate::wal::SegmentInfo;
 
 /// The number of bytes that one checkpoint may relocate from a segment. It may relocate more if the
 /// log is far above its limit.
@@ -43,19 +46,19 @@ const URGENT_SWEEP_STEP_BYTES: usize = 64 << 20;
 
 /// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
-pub(super) struct RetentionProgress {
+pub(crate) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset, and its stored commit shows that the
     /// dispatcher has routed all messages there.
-    pub(super) checkpointed_below: LogOffset,
+    pub(crate) checkpointed_below: LogOffset,
     /// The last checkpoint has freed space, or has come closer to that.
-    pub(super) has_advanced: bool,
+    pub(crate) has_advanced: bool,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
     /// When `unused_segments` may search again.
     next_search: Option<Instant>,
-    pub(super) compacted: CompactedSizes,
+    pub(crate) compacted: CompactedSizes,
     /// While a backup is running, this protects the segments that it needs.
-    pub(super) hold: Weak<LogHold>,
+    pub(crate) hold: Weak<LogHold>,
 }
 
 /// The segment whose messages are being copied.
@@ -101,7 +104,7 @@ impl RelocatedSweep {
 }
 
 impl RetentionProgress {
-    pub(super) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
+    pub(crate) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
         Self {
             checkpointed_below,
@@ -117,12 +120,12 @@ impl RetentionProgress {
     /// Makes the next checkpoint copy the current segment from the beginning. After an error,
     /// messages that were already removed from `SegmentCopy::remaining` may not have been stored,
     /// and earlier copies that were not synced may be lost.
-    pub(super) fn restart_copy(&mut self) {
+    pub(crate) fn restart_copy(&mut self) {
         self.copying = None;
     }
 
     /// An upper bound for the size of the relocated messages. Unknown during a sweep.
-    pub(super) fn relocated_bytes(&self) -> Option<u64> {
+    pub(crate) fn relocated_bytes(&self) -> Option<u64> {
         self.sweep.resume_at.is_none().then_some(self.sweep.kept_bytes + self.sweep.added_bytes)
     }
 
@@ -144,7 +147,7 @@ fn total_bytes(segments: &[SegmentInfo]) -> u64 {
 impl Checkpointer {
     /// Removes the oldest segments that are no longer needed. `checkpoint_synced` is true if this
     /// checkpoint has just written all queues to the database and synced it.
-    pub(super) fn remove_segments(
+    pub(crate) fn remove_segments(
         &self,
         retention: &mut RetentionProgress,
         checkpoint_synced: bool,
@@ -248,7 +251,7 @@ impl Checkpointer {
     }
 
     /// Reports segments that were found damaged at startup, if queues need them.
-    pub(super) fn report_damaged_segments(&self) {
+    pub(crate) fn report_damaged_segments(&self) {
         let needed = self.wal.damage().iter().filter(|part| self.may_point_into(&part.offsets));
         needed.for_each(|part| self.damage.report(&part.problem));
     }

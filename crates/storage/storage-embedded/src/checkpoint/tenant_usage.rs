@@ -10,12 +10,12 @@ use sluice_storage_io::Space;
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
-use super::checkpoint::Checkpointer;
-use super::chunks::PageSources;
-use super::cold_read::{MessageReader, PageRequest, entries, read_message};
-use super::queue::{OVERHEAD_BYTES, Queue};
-use super::queue_bytes::Run;
-use super::queue_meta::CounterDelta;
+use super::Checkpointer;
+use crate::chunks::PageSources;
+use crate::chunks::cold_read::{MessageReader, PageRequest, entries, read_message};
+use crate::queue::meta::CounterDelta;
+use crate::queue::tenant_bytes::Run;
+use crate::queue::{OVERHEAD_BYTES, Queue};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The size of a queue that was loaded from the database is estimated from this many messages.
@@ -31,7 +31,7 @@ type Sample = (Range<u64>, PageSources);
 
 impl Checkpointer {
     /// `due` is the time of the next count.
-    pub(super) fn apply_tenant_quotas(&self, due: &mut Instant) {
+    pub(crate) fn apply_tenant_quotas(&self, due: &mut Instant) {
         let tenants = self.queues.tenants();
         if Instant::now() < *due || !tenants.has_tenants() {
             return;

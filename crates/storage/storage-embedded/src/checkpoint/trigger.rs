@@ -17,15 +17,15 @@ enum Urgency {
 
 /// The delays before the next checkpoint, by urgency.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CheckpointDelays {
-    pub(super) urgent: Duration,
-    pub(super) soon: Duration,
-    pub(super) regular: Duration,
+pub(crate) struct CheckpointDelays {
+    pub(crate) urgent: Duration,
+    pub(crate) soon: Duration,
+    pub(crate) regular: Duration,
 }
 
 /// Asks for a checkpoint before it is due.
 #[derive(Debug, Default)]
-pub(super) struct CheckpointTrigger {
+pub(crate) struct CheckpointTrigger {
     urgency: Mutex<Urgency>,
     wake: Notify,
     stop: AtomicBool,
@@ -33,13 +33,13 @@ pub(super) struct CheckpointTrigger {
 
 impl CheckpointTrigger {
     /// Asks for a checkpoint as soon as possible, to free memory.
-    pub(super) fn request_now(&self) {
+    pub(crate) fn request_now(&self) {
         self.request(Urgency::Now);
     }
 
     /// Asks for a checkpoint after a short delay, to store a large number of acknowledgements or to
     /// delete expired messages.
-    pub(super) fn request_soon(&self) {
+    pub(crate) fn request_soon(&self) {
         self.request(Urgency::Soon);
     }
 
@@ -52,17 +52,17 @@ impl CheckpointTrigger {
         }
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 
-    pub(super) fn stopped(&self) -> bool {
+    pub(crate) fn stopped(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
     /// Waits until the next checkpoint is due, or until shutdown.
-    pub(super) async fn wait(&self, delays: CheckpointDelays) {
+    pub(crate) async fn wait(&self, delays: CheckpointDelays) {
         let started = Instant::now();
         while !self.stopped() {
             let delay = match *self.urgency.lock() {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use sluice_storage::{LogOffset, StorageError};
 use tokio::time::Instant;
 
-use super::checkpoint::Checkpointer;
-use super::wal::EMPTIED_BYTES;
+use super::Checkpointer;
+use crate::wal::EMPTIED_BYTES;
 
 /// A search reads the entries of all queues, so it runs at most this often.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ const PAUSE_FACTOR: u32 = 9;
 impl Checkpointer {
     /// Empties the segments below `removable_below` that contain no needed message. The current
     /// state of all queues must have been synced.
-    pub(super) fn empty_unused_segments(
+    pub(crate) fn empty_unused_segments(
         &self,
         removable_below: LogOffset,
         next_search: &mut Option<Instant>,

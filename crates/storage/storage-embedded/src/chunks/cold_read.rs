@@ -1,6 +1,6 @@
 //! Reads queue entries that are no longer in memory. Entries are stored in chunks (see `chunks`),
 //! and point to their messages. A message is in a frame of the log or, if its segment was removed,
-//! in the database (see `relocated`). All functions block.
+//! in the database (see `database::relocated`). All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use sluice_storage::{Batch, LogOffset, MessageRef, QueuedMessage, StorageError, StoredAt};
 use sluice_storage_io::{Database, Space};
 
-use super::chunk_entry::{ChunkEntry, MessageLocation};
-use super::chunks::{PageSources, visit_chunk};
-use super::records::{chunk_first_seq, chunk_key};
-use super::relocated::read_relocated;
-use super::wal::{FrameKind, Wal};
+use super::entry::{ChunkEntry, MessageLocation};
+use super::{PageSources, visit_chunk};
+use crate::database::records::{chunk_first_seq, chunk_key};
+use crate::database::relocated::read_relocated;
+use crate::wal::{FrameKind, Wal};
 
 /// An outbox copies payloads up to this size into its buffer. It holds a reference to larger ones,
 /// which keeps their whole batch in memory until they are written to the socket.
@@ -26,7 +26,7 @@ const SHARED_FRAME_BYTES: usize = 64 << 10;
 /// The large frames that sessions are sending, by offset. The weak references point to a frame's
 /// bytes rather than its `Batch`, because connections hold only the bytes.
 #[derive(Debug, Default)]
-pub(super) struct SharedFrames(Mutex<HashMap<LogOffset, WeakFrame>>);
+pub(crate) struct SharedFrames(Mutex<HashMap<LogOffset, WeakFrame>>);
 
 /// The body and the `indices` of a [`StoredFrame`].
 type WeakFrame = (Weak<Bytes>, Option<Arc<[u32]>>);
@@ -65,37 +65,37 @@ impl SharedFrames {
 }
 
 #[derive(Debug)]
-pub(super) struct PageRequest<'a> {
-    pub(super) queue_number: u64,
+pub(crate) struct PageRequest<'a> {
+    pub(crate) queue_number: u64,
     /// In ascending order, and not empty.
-    pub(super) seqs: &'a [u64],
-    pub(super) sources: PageSources,
-    pub(super) max_bytes: usize,
+    pub(crate) seqs: &'a [u64],
+    pub(crate) sources: PageSources,
+    pub(crate) max_bytes: usize,
 }
 
 #[derive(Debug)]
-pub(super) struct PageRead {
+pub(crate) struct PageRead {
     /// In order of their sequence numbers.
-    pub(super) found: Vec<QueuedMessage>,
+    pub(crate) found: Vec<QueuedMessage>,
     /// Requested entries below this sequence number that are not in `found` could not be read.
-    pub(super) end: u64,
+    pub(crate) end: u64,
     /// Describes each piece of data that could not be read, and where it is.
-    pub(super) damage: Vec<String>,
+    pub(crate) damage: Vec<String>,
 }
 
 /// Reads messages by their position in the log.
-pub(super) struct MessageReader<'a> {
+pub(crate) struct MessageReader<'a> {
     wal: &'a Wal,
     database: &'a dyn Database,
     /// Neighbouring entries usually point into the same frame, so the last one is cached.
-    pub(super) last: LastFrame,
+    pub(crate) last: LastFrame,
     shared_frames: Option<&'a SharedFrames>,
 }
 
-pub(super) type LastFrame = Option<(LogOffset, Result<StoredFrame, StorageError>)>;
+pub(crate) type LastFrame = Option<(LogOffset, Result<StoredFrame, StorageError>)>;
 
 #[derive(Clone, Debug)]
-pub(super) struct StoredFrame {
+pub(crate) struct StoredFrame {
     batch: Arc<Batch>,
     /// The indices in the original frame of the batch's messages, if only some of them were copied
     /// into the database. `None`: the batch is complete.
@@ -116,13 +116,13 @@ impl StoredFrame {
 }
 
 impl<'a> MessageReader<'a> {
-    pub(super) fn new(wal: &'a Wal, database: &'a dyn Database) -> Self {
+    pub(crate) fn new(wal: &'a Wal, database: &'a dyn Database) -> Self {
         Self { wal, database, last: None, shared_frames: None }
     }
 
     /// Returns `None` if the message no longer exists, because no queue needed it when its segment
     /// was removed.
-    pub(super) fn at(
+    pub(crate) fn at(
         &mut self,
         offset: LogOffset,
         index: u32,
@@ -181,7 +181,7 @@ impl<'a> MessageReader<'a> {
 }
 
 /// Reads as many of the requested entries as fit into `max_bytes`. The first may exceed it.
-pub(super) fn read_cold(
+pub(crate) fn read_cold(
     wal: &Wal,
     database: &dyn Database,
     shared_frames: &SharedFrames,
@@ -257,7 +257,7 @@ fn detach_if_small(messages: &mut [QueuedMessage]) {
 }
 
 /// Returns `None` if the message no longer exists.
-pub(super) fn read_message(
+pub(crate) fn read_message(
     messages: &mut MessageReader<'_>,
     entry: &ChunkEntry,
 ) -> Result<Option<MessageRef>, StorageError> {
@@ -274,7 +274,7 @@ pub(super) fn read_message(
 
 /// Visits the entries of a queue's stored chunks until `visit` returns `false`. If a chunk cannot
 /// be decoded, this skips the rest of it, and adds the reason to `damage`.
-pub(super) fn visit_stored_chunks(
+pub(crate) fn visit_stored_chunks(
     database: &dyn Database,
     queue_number: u64,
     (first_key, last_key): (u64, u64),
@@ -296,7 +296,7 @@ pub(super) fn visit_stored_chunks(
 
 /// Reads the requested entries without their messages. If a stored chunk cannot be decoded, this
 /// skips the rest of it, and adds the reason to `damage`.
-pub(super) fn entries(
+pub(crate) fn entries(
     database: &dyn Database,
     page: &PageRequest<'_>,
     damage: &mut Vec<String>,

@@ -8,7 +8,7 @@ use sluice_storage::{GroupId, LogOffset};
 
 /// Where the message of an entry is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MessageLocation {
+pub(crate) enum MessageLocation {
     /// In the log: the offset of a frame, and the message's index in the frame's batch.
     Pointer { offset: LogOffset, index: u32 },
     /// In the entry: a batch that contains only this message.
@@ -16,19 +16,19 @@ pub(super) enum MessageLocation {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ChunkEntry {
-    pub(super) location: MessageLocation,
+pub(crate) struct ChunkEntry {
+    pub(crate) location: MessageLocation,
     /// Where the message is, if `location` points to a link (see `links`).
-    pub(super) original: Option<(LogOffset, u32)>,
-    pub(super) delivery: Delivery,
-    pub(super) subscription_ids: Arc<[u32]>,
-    pub(super) expires_at_ms: Option<u64>,
-    pub(super) group: Option<GroupId>,
+    pub(crate) original: Option<(LogOffset, u32)>,
+    pub(crate) delivery: Delivery,
+    pub(crate) subscription_ids: Arc<[u32]>,
+    pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) group: Option<GroupId>,
 }
 
 impl ChunkEntry {
     /// The frame that contains the message, and the index in it. `None` if the entry contains it.
-    pub(super) fn stored_at(&self) -> Option<(LogOffset, u32)> {
+    pub(crate) fn stored_at(&self) -> Option<(LogOffset, u32)> {
         match self.location {
             MessageLocation::Pointer { offset, index } => self.original.or(Some((offset, index))),
             MessageLocation::Inline(_) => None,

@@ -6,6 +6,10 @@
 //! it if it has grown. All others are *closed*. A chunk is deleted when all its entries are
 //! acknowledged.
 
+pub(crate) mod cold_read;
+pub(crate) mod entry;
+pub(crate) mod version_1;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -13,9 +17,8 @@ use bytes::Bytes;
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{FieldReader, GroupId, LogOffset, SeqSet, StorageError, put_varint};
 
-use super::chunk_entry::{ChunkEntry, MessageLocation};
-use super::format::{put_difference, read_difference};
-use super::version_1;
+use self::entry::{ChunkEntry, MessageLocation};
+use crate::format::{put_difference, read_difference};
 
 /// A chunk is closed when it has `max(FULL_ENTRIES, number of chunks in the queue)` entries.
 /// [`MIN_CLOSED_ENTRIES`] is raised in the same way. Chunks thus grow with the queue, so that even
@@ -46,21 +49,21 @@ const ORIGINAL: u8 = 1 << 7;
 const GAP: u8 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     /// The sequence number of the first entry. It is also the chunk's key.
-    pub(super) first: u64,
+    pub(crate) first: u64,
     /// No entry of the chunk has its `location` below this log offset.
-    pub(super) min_offset: LogOffset,
+    pub(crate) min_offset: LogOffset,
     /// The lowest and the highest offset of an entry's `original`. These come in any order.
-    pub(super) originals: Option<(LogOffset, LogOffset)>,
+    pub(crate) originals: Option<(LogOffset, LogOffset)>,
 }
 
 impl Chunk {
-    pub(super) fn new(first: u64, min_offset: LogOffset) -> Self {
+    pub(crate) fn new(first: u64, min_offset: LogOffset) -> Self {
         Self { first, min_offset, originals: None }
     }
 
-    pub(super) fn add_original(&mut self, offset: LogOffset) {
+    pub(crate) fn add_original(&mut self, offset: LogOffset) {
         let (lowest, highest) = self.originals.unwrap_or((offset, offset));
         self.originals = Some((lowest.min(offset), highest.max(offset)));
     }
@@ -78,7 +81,7 @@ struct ClosedChunk {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Chunks {
+pub(crate) struct Chunks {
     /// All chunks, stored or not, in order.
     list: VecDeque<Chunk>,
     /// All entries below this sequence number are in a chunk.
@@ -97,37 +100,37 @@ pub(super) struct Chunks {
 
 /// The locations of the chunks that are needed to read one page of a queue.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PageSources {
+pub(crate) struct PageSources {
     /// The key and the record of each chunk that must be read from memory.
-    pub(super) in_memory: Vec<(u64, Bytes)>,
+    pub(crate) in_memory: Vec<(u64, Bytes)>,
     /// The keys of the first and the last chunk that must be read from the database.
-    pub(super) stored: Option<(u64, u64)>,
+    pub(crate) stored: Option<(u64, u64)>,
 }
 
 impl Chunks {
     /// The chunks of a queue that was loaded from the database.
-    pub(super) fn stored(list: VecDeque<Chunk>, end: u64) -> Self {
+    pub(crate) fn stored(list: VecDeque<Chunk>, end: u64) -> Self {
         Self { list, end, ..Self::default() }
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    pub(super) fn list(&self) -> &VecDeque<Chunk> {
+    pub(crate) fn list(&self) -> &VecDeque<Chunk> {
         &self.list
     }
 
     /// The size of the closed chunks that are not stored yet, plus the bytes added to the open
     /// chunk since it was last stored.
-    pub(super) fn unstored_bytes(&self) -> usize {
+    pub(crate) fn unstored_bytes(&self) -> usize {
         self.closed_bytes + self.open.as_ref().map_or(0, |open| open.body.len() - open.stored_bytes)
     }
 
     // === adding ===
 
     /// Adds an entry. `seq` must be higher than that of all other entries.
-    pub(super) fn push(&mut self, seq: u64, entry: &ChunkEntry) {
+    pub(crate) fn push(&mut self, seq: u64, entry: &ChunkEntry) {
         let open = self.open.get_or_insert_with(|| {
             let min_offset = match &entry.location {
                 MessageLocation::Pointer { offset, .. } => *offset,
@@ -154,7 +157,7 @@ impl Chunks {
     }
 
     /// Records that all entries below `end` are either in a chunk or acknowledged.
-    pub(super) fn extend_to(&mut self, end: u64) {
+    pub(crate) fn extend_to(&mut self, end: u64) {
         self.end = self.end.max(end);
     }
 
@@ -176,7 +179,7 @@ impl Chunks {
     // === removing ===
 
     /// Removes chunks whose entries are all below `floor`.
-    pub(super) fn drop_below(&mut self, floor: u64) {
+    pub(crate) fn drop_below(&mut self, floor: u64) {
         while let Some(first) = self.list.front() {
             let end = self.list.get(1).map_or(self.end, |next| next.first);
             if end > floor {
@@ -227,7 +230,7 @@ impl Chunks {
     // === reading ===
 
     /// Locates the chunks that contain the entries from `first` to `last`.
-    pub(super) fn sources(&self, first: u64, last: u64) -> PageSources {
+    pub(crate) fn sources(&self, first: u64, last: u64) -> PageSources {
         let mut sources = PageSources::default();
         let from = self.list.partition_point(|chunk| chunk.first <= first).saturating_sub(1);
         for chunk in self.list.range(from..).take_while(|chunk| chunk.first <= last) {
@@ -253,7 +256,7 @@ impl Chunks {
     /// The keys of the first and the last chunk that may point into the log range `from..to`. This
     /// includes removed chunks that are still in the database, because they would reappear after
     /// a crash.
-    pub(super) fn pointing_into(&self, from: LogOffset, to: LogOffset) -> Option<(u64, u64)> {
+    pub(crate) fn pointing_into(&self, from: LogOffset, to: LogOffset) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
         // Pointers never decrease within a queue, so the next higher `min_offset` in the list is an
         // upper bound for a chunk's pointers. A chunk that begins with an inline message repeats
@@ -277,7 +280,7 @@ impl Chunks {
 
     /// A lower bound for the offsets that entries point to, including the entries of removed chunks
     /// that are still in the database.
-    pub(super) fn lowest_offset(&self) -> Option<LogOffset> {
+    pub(crate) fn lowest_offset(&self) -> Option<LogOffset> {
         let lowest = |chunk: &Chunk| {
             chunk.originals.map_or(chunk.min_offset, |(lowest, _)| lowest.min(chunk.min_offset))
         };
@@ -285,20 +288,20 @@ impl Chunks {
     }
 
     /// A lower bound for the `original` offsets that are at least `from`.
-    pub(super) fn next_original(&self, from: LogOffset) -> Option<LogOffset> {
+    pub(crate) fn next_original(&self, from: LogOffset) -> Option<LogOffset> {
         let ranges = self.deleted.iter().chain(&self.list).filter_map(|chunk| chunk.originals);
         ranges.filter(|(_, highest)| *highest >= from).map(|(lowest, _)| lowest.max(from)).min()
     }
 
     // === checkpoints ===
 
-    pub(super) fn take_lowest_added(&mut self) -> Option<LogOffset> {
+    pub(crate) fn take_lowest_added(&mut self) -> Option<LogOffset> {
         self.lowest_added.take()
     }
 
     /// Passes the key and the record of each new or changed chunk to `put`. Returns the chunks that
     /// must be deleted from the database.
-    pub(super) fn write_unstored(
+    pub(crate) fn write_unstored(
         &mut self,
         unacked: &SeqSet,
         put: &mut dyn FnMut(u64, Vec<u8>),
@@ -325,13 +328,13 @@ impl Chunks {
     }
 
     /// Whether the list of chunks must be written. Resets the flag.
-    pub(super) fn take_changed(&mut self) -> bool {
+    pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.list_changed)
     }
 
     /// Finishes a write to the database. `stored` is `false` if the write failed; `deleted` are
     /// the chunks that it should have deleted.
-    pub(super) fn finish_write(&mut self, stored: bool, deleted: Vec<Chunk>) {
+    pub(crate) fn finish_write(&mut self, stored: bool, deleted: Vec<Chunk>) {
         if stored {
             self.closed.retain(|closed| !closed.being_written);
             self.closed_bytes = self.closed.iter().map(|closed| closed.bytes.len()).sum();
@@ -348,7 +351,7 @@ impl Chunks {
         }
     }
 
-    pub(super) fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.unstored_bytes() > 0 || self.list_changed || !self.deleted.is_empty()
     }
 }
@@ -447,7 +450,7 @@ impl OpenChunk {
 
 /// Visits the entries of a chunk in order until `visit` returns `false`. In that case, this
 /// function also returns `false`. `first` is the chunk's key.
-pub(super) fn visit_chunk(
+pub(crate) fn visit_chunk(
     first: u64,
     record: &[u8],
     visit: &mut dyn FnMut(u64, ChunkEntry) -> Result<bool, StorageError>,

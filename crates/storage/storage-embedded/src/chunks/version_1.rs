@@ -1,15 +1,15 @@
 //! Reads queues in record version 1, which stored each entry in a record of its own.
 //!
 //! Such a record has the key of a chunk that begins with its entry, so it is read as a chunk with
-//! one entry. Recovery therefore needs no `conversion`.
+//! one entry. Recovery therefore needs no `queues::conversion`.
 
 use bytes::Bytes;
 use sluice_storage::{GroupId, LogOffset, StorageError};
 
-use super::chunk_entry::{ChunkEntry, MessageLocation};
-use super::format::{open_record, read_delivery, read_subscription_ids};
+use super::entry::{ChunkEntry, MessageLocation};
+use crate::format::{open_record, read_delivery, read_subscription_ids};
 
-pub(super) const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// A flag beside an entry's QoS: the ID of a shared group follows the subscription identifiers.
 const GROUP: u8 = 1 << 3;
@@ -17,7 +17,7 @@ const GROUP: u8 = 1 << 3;
 const POINTER: u8 = 0;
 const INLINE: u8 = 1;
 
-pub(super) fn read_entry(record: &[u8]) -> Result<ChunkEntry, StorageError> {
+pub(crate) fn read_entry(record: &[u8]) -> Result<ChunkEntry, StorageError> {
     let mut reader = open_record("queue entry", record)?;
     let has_group = record.get(1).is_some_and(|flags| flags & GROUP != 0);
     let delivery = read_delivery(&mut reader)?;

@@ -16,11 +16,12 @@ use sluice_storage::StorageError;
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
-use crate::fjall_journal::{self, Journal};
-use crate::keyspaces::KEYSPACES;
-use crate::state_files::StateFiles;
-use crate::state_files::files::io_error;
-use crate::{long_keys, private_folders};
+use super::fjall_journal::{self, Journal};
+use super::keyspaces::KEYSPACES;
+use super::long_keys;
+use super::state_files::StateFiles;
+use super::state_files::files::io_error;
+use crate::private_folders;
 
 /// The maximum number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
@@ -38,7 +39,7 @@ const LOST_CHANGES_ERROR: &str =
     "the state database has lost recent changes; restart the node to replay them from the log";
 
 #[derive(Debug)]
-pub(super) struct FjallDatabase {
+pub(crate) struct FjallDatabase {
     path: PathBuf,
     cache_bytes: u64,
     state: RwLock<DatabaseState>,
@@ -82,7 +83,7 @@ impl std::fmt::Debug for DatabaseState {
 impl FjallDatabase {
     /// Opens the database, and creates it if necessary. The journal of an existing database must
     /// have no gaps: see [`Self::open_checked`].
-    pub(super) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
+    pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             create(path, cache_bytes)?;
         }
@@ -97,7 +98,7 @@ impl FjallDatabase {
     }
 
     /// Opens an existing database after a check has shown that its journal can be trimmed.
-    pub(super) fn open_checked(
+    pub(crate) fn open_checked(
         path: &Path,
         files: StateFiles,
         cache_bytes: u64,

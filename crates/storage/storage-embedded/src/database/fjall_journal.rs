@@ -18,11 +18,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The path of the journal that fjall has opened in append mode, if any.
 #[derive(Debug)]
-pub(super) struct Journal(Option<PathBuf>);
+pub(crate) struct Journal(Option<PathBuf>);
 
 impl Journal {
     /// Finds the newest journal. Must be called before fjall opens the folder.
-    pub(super) fn find(folder: &Path) -> Self {
+    pub(crate) fn find(folder: &Path) -> Self {
         let journals = fs::read_dir(folder).into_iter().flatten().flatten().filter_map(|file| {
             let number: u64 = file.file_name().to_str()?.strip_suffix(".jnl")?.parse().ok()?;
             Some((number, file.path()))
@@ -31,19 +31,19 @@ impl Journal {
     }
 
     /// Whether the journal or the memtables exceed `max_bytes`, and fjall is free to flush them.
-    pub(super) fn should_trim(&self, database: &Database, max_bytes: u64) -> bool {
+    pub(crate) fn should_trim(&self, database: &Database, max_bytes: u64) -> bool {
         let file = self.0.as_ref().and_then(|path| fs::metadata(path).ok());
         let bytes = file.map_or(0, |file| file.len()).max(database.write_buffer_size());
         bytes > max_bytes && database.active_compactions() == 0
     }
 
     /// Whether fjall has created another journal, and deleted this one.
-    pub(super) fn is_replaced(&self) -> bool {
+    pub(crate) fn is_replaced(&self) -> bool {
         self.0.as_ref().is_none_or(|path| !path.exists())
     }
 
     /// Call this only after [`make_obsolete`].
-    pub(super) fn truncate(&self) -> fjall::Result<()> {
+    pub(crate) fn truncate(&self) -> fjall::Result<()> {
         if let Some(path) = self.0.as_ref().filter(|path| path.exists()) {
             let file = File::options().write(true).open(path)?;
             file.set_len(0)?;
@@ -54,7 +54,7 @@ impl Journal {
 }
 
 /// Flushes all keyspaces, and returns whether the journal is unneeded until the next write.
-pub(super) fn make_obsolete<'a>(
+pub(crate) fn make_obsolete<'a>(
     database: &Database,
     keyspaces: impl Iterator<Item = &'a Keyspace>,
 ) -> fjall::Result<bool> {
@@ -63,7 +63,7 @@ pub(super) fn make_obsolete<'a>(
 }
 
 /// Writes the memtables of `keyspaces` to durable table files. Returns `false` after a timeout.
-pub(super) fn flush<'a>(
+pub(crate) fn flush<'a>(
     database: &Database,
     keyspaces: impl Iterator<Item = &'a Keyspace>,
 ) -> fjall::Result<bool> {

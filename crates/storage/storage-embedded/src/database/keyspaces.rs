@@ -5,7 +5,7 @@ use sluice_storage_io::Space;
 
 /// Each space has its own keyspace. The names are stored on disk, so they must not change. Add
 /// new ones at the end: if the names are unreadable, a repair relies on this order.
-pub(super) const KEYSPACES: [(Space, &str); 11] = [
+pub(crate) const KEYSPACES: [(Space, &str); 11] = [
     (Space::Meta, "meta"),
     (Space::Queues, "queues"),
     (Space::Entries, "entries"),
@@ -20,10 +20,10 @@ pub(super) const KEYSPACES: [(Space, &str); 11] = [
 ];
 
 /// The name of a space's keyspace. These names are also part of the backup format.
-pub(super) fn keyspace_name(space: Space) -> &'static str {
+pub(crate) fn keyspace_name(space: Space) -> &'static str {
     KEYSPACES.iter().find(|(known, _)| *known == space).map_or("", |(_, name)| name)
 }
 
-pub(super) fn space_of(keyspace: &str) -> Option<Space> {
+pub(crate) fn space_of(keyspace: &str) -> Option<Space> {
     KEYSPACES.iter().find(|(_, name)| *name == keyspace).map(|(space, _)| *space)
 }

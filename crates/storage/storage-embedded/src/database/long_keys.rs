@@ -14,37 +14,37 @@ use sha2::{Digest, Sha256};
 use sluice_storage::StorageError;
 use sluice_storage_io::{Space, Write};
 
-use super::format::{new_record, open_record};
 use super::keyspaces::{KEYSPACES, keyspace_name};
+use crate::format::{new_record, open_record};
 
-pub(super) fn is_long(key: &[u8]) -> bool {
+pub(crate) fn is_long(key: &[u8]) -> bool {
     key.len() > usize::from(u16::MAX)
 }
 
 /// Whether a space can have long keys.
-pub(super) fn can_occur_in(space: Space) -> bool {
+pub(crate) fn can_occur_in(space: Space) -> bool {
     matches!(space, Space::Queues | Space::Table(_))
 }
 
 /// The start of all hashed keys of a space.
-pub(super) fn prefix(space: Space) -> Vec<u8> {
+pub(crate) fn prefix(space: Space) -> Vec<u8> {
     format!("long/{}/", keyspace_name(space)).into_bytes()
 }
 
 /// If this key of [`Space::Meta`] is a hashed one, returns the space of its row.
-pub(super) fn space_of(key: &[u8]) -> Option<Space> {
+pub(crate) fn space_of(key: &[u8]) -> Option<Space> {
     KEYSPACES.into_iter().map(|(space, _)| space).find(|space| key.starts_with(&prefix(*space)))
 }
 
 /// The hash is cryptographic, so that a client cannot overwrite the row of another client.
-pub(super) fn hashed_key(space: Space, key: &[u8]) -> Vec<u8> {
+pub(crate) fn hashed_key(space: Space, key: &[u8]) -> Vec<u8> {
     let mut out = prefix(space);
     out.extend_from_slice(&Sha256::digest(key));
     out
 }
 
 /// Redirects a write with a long key to its hashed key. Other writes stay unchanged.
-pub(super) fn redirect(write: Write) -> Write {
+pub(crate) fn redirect(write: Write) -> Write {
     if !is_long(&write.key) {
         return write;
     }
@@ -62,7 +62,7 @@ fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the row's key and value.
-pub(super) fn read_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), StorageError> {
+pub(crate) fn read_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), StorageError> {
     let mut reader = open_record("row with a long key", bytes)?;
     let key_len = reader.u32()?;
     Ok((reader.take(key_len as usize)?, reader.rest()))

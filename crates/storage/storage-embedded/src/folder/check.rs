@@ -7,22 +7,22 @@ use std::sync::Arc;
 use sluice_storage::{LogOffset, StorageError};
 use sluice_storage_io::{Disk, Space};
 
-use crate::records::Checkpoint;
-use crate::relocated::relocated_offset;
-use crate::state_files::StateFiles;
+use crate::database::records::Checkpoint;
+use crate::database::relocated::relocated_offset;
+use crate::database::state_files::StateFiles;
 use crate::wal::{CheckedLog, RealDisk};
 
 /// A data folder from which the engine can start.
-pub(super) struct CheckedFolder {
+pub(crate) struct CheckedFolder {
     /// `None` if the database does not exist yet.
-    pub(super) state: Option<StateFiles>,
-    pub(super) log: CheckedLog,
-    pub(super) disk: Arc<dyn Disk>,
+    pub(crate) state: Option<StateFiles>,
+    pub(crate) log: CheckedLog,
+    pub(crate) disk: Arc<dyn Disk>,
 }
 
 impl CheckedFolder {
     /// Creates the log's folder if the data folder is new.
-    pub(super) fn check(folder: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn check(folder: &Path) -> Result<Self, StorageError> {
         let (state_path, log_path) = (folder.join("state"), folder.join("log"));
         let state =
             StateFiles::exist(&state_path)?.then(|| StateFiles::read(&state_path)).transpose()?;
@@ -44,7 +44,7 @@ impl CheckedFolder {
     }
 
     /// The damage and the incomplete writes that do not prevent the start.
-    pub(super) fn ignored(&self) -> Vec<&str> {
+    pub(crate) fn ignored(&self) -> Vec<&str> {
         let damaged = self.state.iter().filter(|state| !state.journal.has_only_a_torn_end());
         let gaps = damaged.flat_map(|state| state.journal.gaps().first());
         gaps.map(|gap| &gap.problem).chain(self.log.ignored()).map(String::as_str).collect()
@@ -52,7 +52,7 @@ impl CheckedFolder {
 }
 
 /// Checks that the log has everything that the database lacks once its journal is trimmed.
-pub(super) fn check_log_completes(
+pub(crate) fn check_log_completes(
     state: &StateFiles,
     disk: &Arc<dyn Disk>,
 ) -> Result<CheckedLog, StorageError> {
@@ -106,12 +106,12 @@ fn drops_relocated_messages(
     Ok(!dropped.is_empty())
 }
 
-pub(super) fn replay_from(checkpoint: &Checkpoint) -> LogOffset {
+pub(crate) fn replay_from(checkpoint: &Checkpoint) -> LogOffset {
     checkpoint.applied.min(checkpoint.committed)
 }
 
 /// Checks that the log belongs to the checkpoint, and can be replayed from there.
-pub(super) fn check_log(
+pub(crate) fn check_log(
     disk: &Arc<dyn Disk>,
     checkpoint: Option<&Checkpoint>,
 ) -> Result<CheckedLog, StorageError> {
@@ -128,7 +128,7 @@ pub(super) fn check_log(
 }
 
 /// Tells the operator what to do about damage that a check has found.
-pub(super) fn with_advice(error: StorageError) -> StorageError {
+pub(crate) fn with_advice(error: StorageError) -> StorageError {
     let StorageError::Damaged(text) = error else { return error };
     StorageError::Damaged(format!(
         "{text}. Nothing was changed. Run `sluice repair --dry-run` to see what a repair would \

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use sluice_storage::{DataFormat, StorageError};
 
-use crate::state_files::files::{if_exists, io_error};
+use crate::database::state_files::files::{if_exists, io_error};
 
 const NAME: &str = "FORMAT";
 
 /// Fails if the data has a format that is too new for this release. Otherwise, returns whether the
 /// file states the current format. If not, it must be written before any data. Call this before
 /// anything else in the folder is read or written.
-pub(super) fn check(folder: &Path) -> Result<bool, StorageError> {
+pub(crate) fn check(folder: &Path) -> Result<bool, StorageError> {
     let path = folder.join(NAME);
     let Some(bytes) = if_exists(fs::read(&path)).map_err(io_error(&path))? else {
         return Ok(false);
@@ -38,7 +38,7 @@ fn version(release: &str) -> Option<Vec<u32>> {
 }
 
 /// Replaces the file atomically and durably.
-pub(super) fn write(folder: &Path, format: &DataFormat) -> io::Result<()> {
+pub(crate) fn write(folder: &Path, format: &DataFormat) -> io::Result<()> {
     let temporary = folder.join("FORMAT.new");
     let mut file = File::create(&temporary)?;
     file.write_all(format.encode().as_bytes())?;

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use sluice_storage::StorageError;
 
-pub(super) const REPAIRED: &str = "repaired";
+pub(crate) const REPAIRED: &str = "repaired";
 
-pub(super) const REPORT: &str = "report.txt";
+pub(crate) const REPORT: &str = "report.txt";
 
-pub(super) fn refuse_unfinished_repair(folder: &Path) -> Result<(), StorageError> {
+pub(crate) fn refuse_unfinished_repair(folder: &Path) -> Result<(), StorageError> {
     if !folder.join(REPAIRED).join(REPORT).exists() {
         return Ok(());
     }

@@ -7,7 +7,7 @@ use sluice_storage::{HistoryPolicy, LogOffset, StorageError, decode_row, encode_
 use sluice_storage_io::Database;
 
 use super::notes::{self, Block, Header, Kind, SPACE};
-use crate::losses::Place;
+use crate::queue::losses::Place;
 
 /// A block ends at this size, or with its minute. One step of a reader covers at most one block.
 const BLOCK_BYTES: u64 = 512 << 10;

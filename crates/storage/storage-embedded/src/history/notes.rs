@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use sluice_storage::{Incarnation, LogOffset, StorageError, Table, decode_leading_row};
 use sluice_storage_io::{Database, Space};
 
-use crate::losses::{Cause, Place};
+use crate::queue::losses::{Cause, Place};
 
 pub(crate) const SPACE: Space = Space::Entries;
 pub(crate) const QUEUE_NUMBER: u64 = 0;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::index::Index;
 use super::notes::{Change, RowNote, TABLES};
-use crate::losses::Place;
+use crate::queue::losses::Place;
 use crate::wal::Wal;
 
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use super::notes::{self, ALL_BLOCKS, Change, Kind, LossNote, RowNote, SPACE, TAB
 use super::recorder::Recorder;
 use super::spared::Spared;
 use super::sparing::Sparing;
-use crate::losses::{Cause, QueueLosses};
+use crate::queue::losses::{Cause, QueueLosses};
 use crate::tables::Tables;
 use crate::wal::Wal;
 

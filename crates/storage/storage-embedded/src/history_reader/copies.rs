@@ -11,11 +11,11 @@ use sluice_storage::{
 
 use super::reader::EmbeddedHistory;
 use crate::checkpoint::Checkpointer;
-use crate::cold_read::MessageReader;
+use crate::chunks::cold_read::MessageReader;
 use crate::history::notes::{self, Kind, LossNote};
 use crate::links::Link;
 use crate::log_items::log_item;
-use crate::losses::{Cause, Place};
+use crate::queue::losses::{Cause, Place};
 use crate::wal::FrameKind;
 
 /// A copy for a queue.

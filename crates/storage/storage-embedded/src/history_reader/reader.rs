@@ -15,7 +15,7 @@ use crate::checkpoint::{CheckpointKind, Checkpointer};
 use crate::driver::Driver;
 use crate::history::index::Index;
 use crate::history::spared::{Spared, Start};
-use crate::losses::Place;
+use crate::queue::losses::Place;
 use crate::wal::{FrameKind, VisitFrame};
 
 /// How long a read waits for the dispatcher to reach messages that are already acknowledged.

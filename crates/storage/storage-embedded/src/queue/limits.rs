@@ -11,7 +11,7 @@ use std::time::Duration;
 use sluice_storage::{OwnLimits, QueueKey};
 use sluice_telemetry::FullQueue;
 
-use super::settings::EmbeddedSettings;
+use crate::settings::EmbeddedSettings;
 
 /// The size limit is divided into this many extents. When a queue is too large, its oldest extent
 /// is removed.
@@ -23,10 +23,10 @@ const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
 
 /// When a queue exceeds its limit, the oldest messages are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QueueLimit {
+pub(crate) enum QueueLimit {
     Messages(u64),
     Bytes(u64),
-    /// Messages are removed only while the queue exceeds both limits (see `bursts`).
+    /// Messages are removed only while the queue exceeds both limits (see `queues::bursts`).
     Burst {
         messages: u64,
         bytes: u64,
@@ -35,15 +35,15 @@ pub(super) enum QueueLimit {
 
 /// The limits of all queues. A reload can raise the sizes.
 #[derive(Debug)]
-pub(super) struct Limits {
-    pub(super) device: Bounds,
-    pub(super) own: OwnLimits,
-    pub(super) application: Bounds,
-    pub(super) application_group: Bounds,
+pub(crate) struct Limits {
+    pub(crate) device: Bounds,
+    pub(crate) own: OwnLimits,
+    pub(crate) application: Bounds,
+    pub(crate) application_group: Bounds,
 }
 
 #[derive(Debug)]
-pub(super) struct Bounds {
+pub(crate) struct Bounds {
     /// In messages for DEVICE queues, and otherwise in bytes.
     size: AtomicU64,
     ttl_ms: Option<u64>,
@@ -54,18 +54,18 @@ impl Bounds {
         Self { size: size.unwrap_or(u64::MAX).into(), ttl_ms: ttl.map(millis) }
     }
 
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size.load(Ordering::Relaxed)
     }
 
     /// Returns `false` if the size is already larger.
-    pub(super) fn raise(&self, size: u64) -> bool {
+    pub(crate) fn raise(&self, size: u64) -> bool {
         self.size.fetch_max(size, Ordering::Relaxed) <= size
     }
 }
 
 impl Limits {
-    pub(super) fn new(settings: &EmbeddedSettings) -> Self {
+    pub(crate) fn new(settings: &EmbeddedSettings) -> Self {
         Self {
             device: Bounds::new(Some(settings.queue_limit), Some(settings.queue_ttl)),
             own: OwnLimits::default(),
@@ -76,7 +76,7 @@ impl Limits {
 
     /// Returns the queue's limit, and the time to live (in ms) for messages that have no expiry
     /// time.
-    pub(super) fn of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
+    pub(crate) fn of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
         let in_bytes = |bounds: &Bounds| (QueueLimit::Bytes(bounds.size()), bounds.ttl_ms);
         match queue {
             QueueKey::Device(client) => {
@@ -93,7 +93,7 @@ impl Limits {
 }
 
 /// The limit to name in the warning when this queue drops messages.
-pub(super) fn reached_limit(queue: &QueueKey, exceeds_burst_budget: bool) -> FullQueue {
+pub(crate) fn reached_limit(queue: &QueueKey, exceeds_burst_budget: bool) -> FullQueue {
     match queue {
         QueueKey::Device(_) | QueueKey::DeviceGroup(_) => match exceeds_burst_budget {
             true => FullQueue::DeviceBurst,
@@ -120,14 +120,14 @@ struct Extent {
 
 /// The extents of a queue, oldest first, and their total size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct SizeExtents {
+pub(crate) struct SizeExtents {
     extents: VecDeque<Extent>,
     bytes: u64,
 }
 
 impl SizeExtents {
     /// Adds messages with these sizes. The first one has the sequence number `first_seq`.
-    pub(super) fn add(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>, max_bytes: u64) {
+    pub(crate) fn add(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>, max_bytes: u64) {
         let extent_bytes = (max_bytes / EXTENTS).max(1);
         for (seq, size) in (first_seq..).zip(sizes) {
             self.bytes += size;
@@ -144,14 +144,14 @@ impl SizeExtents {
     /// Like [`Self::add`], for a queue that has no size limit but may get one later. The current
     /// size stands in for the limit, so each extent is a small part of the queue, and the number of
     /// extents grows only logarithmically.
-    pub(super) fn add_without_limit(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>) {
+    pub(crate) fn add_without_limit(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>) {
         for (seq, size) in (first_seq..).zip(sizes) {
             self.add(seq, std::iter::once(size), self.bytes.max(SMALLEST_ASSUMED_LIMIT));
         }
     }
 
     /// Adds an extent that was loaded from the database.
-    pub(super) fn push(&mut self, end: u64, bytes: u64) {
+    pub(crate) fn push(&mut self, end: u64, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.extents.push_back(Extent { end, bytes });
     }
@@ -160,7 +160,7 @@ impl SizeExtents {
     /// part of that limit. This is needed after the limit was lowered, when a single extent may
     /// contain the whole queue. `first_seq` is the first message that the limit may remove. The
     /// messages of the extent are assumed to have equal sizes.
-    pub(super) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
+    pub(crate) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
         while self.bytes > max_bytes
             && let Some(oldest) = self.extents.front_mut()
             && oldest.bytes > max_bytes / SPLIT_DIVISOR
@@ -175,7 +175,7 @@ impl SizeExtents {
 
     /// If the total size exceeds `max_bytes`, removes the oldest extent and returns its end. The
     /// newest extent always stays.
-    pub(super) fn pop_if_over_limit(&mut self, max_bytes: u64) -> Option<u64> {
+    pub(crate) fn pop_if_over_limit(&mut self, max_bytes: u64) -> Option<u64> {
         if self.bytes <= max_bytes || self.extents.len() < 2 {
             return None;
         }
@@ -183,7 +183,7 @@ impl SizeExtents {
     }
 
     /// Removes the extents whose messages are all below `floor`, the first unacknowledged one.
-    pub(super) fn forget_below(&mut self, floor: u64) {
+    pub(crate) fn forget_below(&mut self, floor: u64) {
         while self.extents.front().is_some_and(|oldest| oldest.end <= floor) {
             self.pop();
         }
@@ -195,13 +195,13 @@ impl SizeExtents {
         Some(end)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The size of the messages from `position` on. `first_seq` is the first message of the queue.
     /// The messages of an extent are assumed to have equal sizes.
-    pub(super) fn bytes_from(&self, position: u64, first_seq: u64) -> u64 {
+    pub(crate) fn bytes_from(&self, position: u64, first_seq: u64) -> u64 {
         let mut start = first_seq;
         let mut bytes = 0;
         for extent in &self.extents {
@@ -215,7 +215,7 @@ impl SizeExtents {
     }
 
     /// The end and the size of each extent.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.extents.iter().map(|extent| (extent.end, extent.bytes))
     }
 }

@@ -9,20 +9,20 @@ use sluice_storage::{Incarnation, LogOffset, QueueKey};
 use sluice_storage_io::Database;
 use sluice_telemetry::DropReason;
 
-use super::chunk_entry::MessageLocation;
-use super::chunks::PageSources;
-use super::cold_read::{PageRequest, entries};
+use crate::chunks::PageSources;
+use crate::chunks::cold_read::{PageRequest, entries};
+use crate::chunks::entry::MessageLocation;
 
 /// The offset of a frame, and the index of a message in it.
-pub(super) type Place = (LogOffset, u32);
+pub(crate) type Place = (LogOffset, u32);
 
-pub(super) const LAST_PLACE: Place = (LogOffset::MAX, u32::MAX);
+pub(crate) const LAST_PLACE: Place = (LogOffset::MAX, u32::MAX);
 /// Further runs of a queue between two checkpoints are combined, and their causes are lost.
 const MAX_RUNS: usize = 256;
 
 /// The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     Limit,
     /// Like `Limit`, for entries that may have been in flight.
     LimitInFlight,
@@ -38,7 +38,7 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) fn reason(self) -> Option<DropReason> {
+    pub(crate) fn reason(self) -> Option<DropReason> {
         match self {
             Self::Limit | Self::LimitInFlight => Some(DropReason::QueueLimitExceeded),
             Self::Expired => Some(DropReason::MessageExpired),
@@ -51,14 +51,14 @@ impl Cause {
 
 /// Where to find the [`Place`] of an entry.
 #[derive(Clone, Debug)]
-pub(super) enum Locator {
+pub(crate) enum Locator {
     Known(Place),
     InChunk(u64, PageSources),
 }
 
 impl Locator {
     /// Returns `None` if the chunk cannot be read. Blocks.
-    pub(super) fn resolve(&self, database: &dyn Database, queue_number: u64) -> Option<Place> {
+    pub(crate) fn resolve(&self, database: &dyn Database, queue_number: u64) -> Option<Place> {
         let (seq, sources) = match self.clone() {
             Self::Known(place) => return Some(place),
             Self::InChunk(seq, sources) => (seq, sources),
@@ -73,18 +73,18 @@ impl Locator {
 }
 
 #[derive(Debug)]
-pub(super) struct Loss {
-    pub(super) seqs: Range<u64>,
-    pub(super) first: Locator,
-    pub(super) last: Locator,
-    pub(super) cause: Cause,
+pub(crate) struct Loss {
+    pub(crate) seqs: Range<u64>,
+    pub(crate) first: Locator,
+    pub(crate) last: Locator,
+    pub(crate) cause: Cause,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Losses(Vec<Loss>);
+pub(crate) struct Losses(Vec<Loss>);
 
 impl Losses {
-    pub(super) fn add(&mut self, seqs: Range<u64>, cause: Cause, locate: &dyn Fn(u64) -> Locator) {
+    pub(crate) fn add(&mut self, seqs: Range<u64>, cause: Cause, locate: &dyn Fn(u64) -> Locator) {
         let is_full = self.0.len() > MAX_RUNS;
         match self.0.last_mut() {
             Some(run) if run.cause == cause && run.seqs.end == seqs.start => {
@@ -106,25 +106,25 @@ impl Losses {
         }
     }
 
-    pub(super) fn into_runs(self) -> Vec<Loss> {
+    pub(crate) fn into_runs(self) -> Vec<Loss> {
         self.0
     }
 }
 
 #[derive(Debug)]
-pub(super) struct QueueLosses {
-    pub(super) key: QueueKey,
-    pub(super) number: u64,
-    pub(super) incarnation: Incarnation,
+pub(crate) struct QueueLosses {
+    pub(crate) key: QueueKey,
+    pub(crate) number: u64,
+    pub(crate) incarnation: Incarnation,
     /// The last message that the queue has got.
-    pub(super) newest: Place,
-    pub(super) losses: Vec<Loss>,
+    pub(crate) newest: Place,
+    pub(crate) losses: Vec<Loss>,
 }
 
 impl QueueLosses {
     /// Adds the runs that say that the queue gets no more messages. If recovery has found the
     /// removal, at the offset `replayed_at`, it does not know what the queue got before.
-    pub(super) fn close(&mut self, replayed_at: Option<LogOffset>) {
+    pub(crate) fn close(&mut self, replayed_at: Option<LogOffset>) {
         let first = Locator::Known((self.newest.0, self.newest.1 + 1));
         let run = |last, cause| Loss {
             seqs: 0..0,

@@ -7,82 +7,82 @@ use std::ops::Range;
 use sluice_mqtt::QoS;
 use sluice_storage::{Incarnation, LogIncarnation, LogOffset, PacketIdRange, SeqSet, SourceId};
 
-use super::chunks::Chunk;
-use super::queue_limits::SizeExtents;
+use super::limits::SizeExtents;
+use crate::chunks::Chunk;
 
 /// The stored state of a queue without its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct QueueMeta {
+pub(crate) struct QueueMeta {
     /// Identifies the queue: the offset of the log record that opened it. The database keys of all
     /// its chunks start with this number.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// Distinguishes the session from earlier ones of the same client.
-    pub(super) incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// The sequence number that the next entry gets. The first entry has the number 1.
-    pub(super) next_seq: u64,
+    pub(crate) next_seq: u64,
     /// Entries below this sequence number were sent, as last reported by the connection or
     /// integration that reads the queue.
-    pub(super) sent_below: u64,
+    pub(crate) sent_below: u64,
     /// Set if it is certain that no entry at or above `sent_below` was sent, for example because
     /// the connection reported `sent_below` when it closed. Otherwise, any entry with a reserved
     /// packet ID may have been sent, too.
-    pub(super) sent_below_exact: bool,
+    pub(crate) sent_below_exact: bool,
     /// The position of the last message that was added to the queue, per log partition (the
     /// embedded log has only one). `append` skips messages up to that position as duplicates.
-    pub(super) last_sources: Vec<SourceId>,
+    pub(crate) last_sources: Vec<SourceId>,
     /// The reserved packet IDs.
-    pub(super) id_ranges: VecDeque<PacketIdRange>,
+    pub(crate) id_ranges: VecDeque<PacketIdRange>,
     /// The sequence numbers of all entries that are in the queue, sent or not.
-    pub(super) unacked: SeqSet,
+    pub(crate) unacked: SeqSet,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
     /// missing until the log replay adds it again.
-    pub(super) pubrecs: BTreeSet<u64>,
+    pub(crate) pubrecs: BTreeSet<u64>,
     /// The size of the messages, per range of sequence numbers. A DEVICE queue records only the
-    /// messages of a burst (see `bursts`).
-    pub(super) extents: SizeExtents,
+    /// messages of a burst (see `queues::bursts`).
+    pub(crate) extents: SizeExtents,
     /// The queue may begin a burst: its client has neither disconnected nor stalled. This is stored
     /// so that the log replay keeps the same messages as the run before the crash.
-    pub(super) has_reader: bool,
-    /// The stored queue is not converted yet (see `version_1`).
-    pub(super) is_version_1: bool,
+    pub(crate) has_reader: bool,
+    /// The stored queue is not converted yet (see `chunks::version_1`).
+    pub(crate) is_version_1: bool,
 }
 
 /// How an operation changes counters and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct CounterDelta {
+pub(crate) struct CounterDelta {
     /// Change in the memory used by messages.
-    pub(super) hot_bytes: isize,
+    pub(crate) hot_bytes: isize,
     /// Change in the size of chunks that are not stored yet.
-    pub(super) unstored_chunk_bytes: isize,
+    pub(crate) unstored_chunk_bytes: isize,
     /// Entries to count as `QueueLimitExceeded`. For an integration, this includes the entries that
     /// its age limit has removed.
-    pub(super) dropped: u64,
+    pub(crate) dropped: u64,
     /// The entries were dropped because the budget for bursts is used up.
-    pub(super) exceeds_burst_budget: bool,
+    pub(crate) exceeds_burst_budget: bool,
     /// Expired entries that a checkpoint has removed.
-    pub(super) expired: u64,
+    pub(crate) expired: u64,
     /// Entries that could not be read.
-    pub(super) damaged: u64,
+    pub(crate) damaged: u64,
 }
 
 /// The expiry time of one entry, as collected by a scan for expired entries.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Expiry {
-    pub(super) seq: u64,
-    pub(super) at_ms: Option<u64>,
-    pub(super) qos: QoS,
+pub(crate) struct Expiry {
+    pub(crate) seq: u64,
+    pub(crate) at_ms: Option<u64>,
+    pub(crate) qos: QoS,
 }
 
 /// The part of the log that entries can point to.
 #[derive(Clone, Debug)]
-pub(super) struct LogRange {
-    pub(super) incarnation: LogIncarnation,
-    pub(super) offsets: Range<LogOffset>,
+pub(crate) struct LogRange {
+    pub(crate) incarnation: LogIncarnation,
+    pub(crate) offsets: Range<LogOffset>,
 }
 
 /// Whether messages must be evicted from memory early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MemoryPressure {
+pub(crate) enum MemoryPressure {
     Low,
     /// Queues with more than `HOT_BYTES_UNDER_PRESSURE` in memory evict their messages.
     High,
@@ -92,7 +92,7 @@ pub(super) enum MemoryPressure {
 
 /// Which messages to evict from memory after a checkpoint has stored them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Evict {
+pub(crate) enum Evict {
     Nothing,
     /// Messages that the previous `CheckpointKind::Regular` checkpoint has already stored.
     Older,
@@ -101,12 +101,12 @@ pub(super) enum Evict {
 
 /// What a checkpoint writes and deletes for one queue.
 #[derive(Debug, Default)]
-pub(super) struct ChunkChanges {
+pub(crate) struct ChunkChanges {
     /// The first sequence number and the database record of each chunk to write.
-    pub(super) chunks: Vec<(u64, Vec<u8>)>,
+    pub(crate) chunks: Vec<(u64, Vec<u8>)>,
     /// The queue's list of chunks has changed, so it must be written again.
-    pub(super) list_changed: bool,
-    pub(super) deleted: Vec<Chunk>,
+    pub(crate) list_changed: bool,
+    pub(crate) deleted: Vec<Chunk>,
     /// The lowest offset that the new entries point to.
-    pub(super) lowest_added: Option<LogOffset>,
+    pub(crate) lowest_added: Option<LogOffset>,
 }

@@ -11,6 +11,13 @@
 //! After a restart, the dispatcher routes the log again from its last commit. This module calls
 //! that the *log replay*.
 
+mod expiry_order;
+pub(crate) mod limits;
+pub(crate) mod losses;
+pub(crate) mod meta;
+pub(crate) mod records;
+pub(crate) mod tenant_bytes;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,15 +28,13 @@ use sluice_storage::{
     QueueEntry, QueueKey, QueuePointer, QueueState, QueuedMessage, SourceId,
 };
 
-use super::chunk_entry::{ChunkEntry, MessageLocation};
-use super::chunks::{Chunk, Chunks, PageSources};
-use super::expiry_order::ExpiryOrder;
-use super::losses::{Cause, Locator, Losses, Place, QueueLosses};
-use super::queue_bytes::QueueBytes;
-use super::queue_limits::{QueueLimit, SizeExtents};
-use super::queue_meta::{
-    ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
-};
+use self::expiry_order::ExpiryOrder;
+use self::limits::{QueueLimit, SizeExtents};
+use self::losses::{Cause, Locator, Losses, Place, QueueLosses};
+use self::meta::{ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta};
+use self::tenant_bytes::QueueBytes;
+use crate::chunks::entry::{ChunkEntry, MessageLocation};
+use crate::chunks::{Chunk, Chunks, PageSources};
 
 /// The most entries that can be in flight, one per packet ID. If `trim_oldest` grows
 /// `Queue::trimmed` beyond this size, it removes the oldest entry from that set and counts it as
@@ -42,11 +47,11 @@ const MAX_STALLED_SCAN_ENTRIES: u64 = 250_000;
 const ENTRY_MEMORY_BYTES: usize = 96;
 
 /// For size limits, an entry counts as its topic, properties and payload plus this many bytes.
-pub(super) const OVERHEAD_BYTES: u64 = 32;
+pub(crate) const OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Debug)]
-pub(super) struct Queue {
-    pub(super) meta: QueueMeta,
+pub(crate) struct Queue {
+    pub(crate) meta: QueueMeta,
     /// The entries in `hot_first..meta.next_seq`. Removed entries (those not in `meta.unacked`)
     /// stay in place, so that the index of an entry is always `seq - hot_first`.
     hot: VecDeque<QueueEntry>,
@@ -76,21 +81,21 @@ pub(super) struct Queue {
     scan_due: bool,
     /// The number of entries that a client has acknowledged, or an integration has sent, since the
     /// last checkpoint. After a crash, they would be sent again.
-    pub(super) acked: u64,
+    pub(crate) acked: u64,
     /// The reader has acknowledged an entry since the burst began or was last checked.
-    pub(super) has_acked: bool,
+    pub(crate) has_acked: bool,
     /// Changes whenever the reader takes entries.
-    pub(super) progress: u16,
+    pub(crate) progress: u16,
     /// Packet IDs were reserved since the queue was loaded.
     has_reserved: bool,
     /// The queue differs from the database.
-    pub(super) dirty: bool,
+    pub(crate) dirty: bool,
     /// The queue is in `QueueShard::watched`.
-    pub(super) is_watched: bool,
+    pub(crate) is_watched: bool,
     /// See `pointer_index`. [`LogOffset::MAX`] if the queue is not listed there.
-    pub(super) indexed_at: LogOffset,
+    pub(crate) indexed_at: LogOffset,
     /// The queue's removal was submitted to the log, but is not applied yet.
-    pub(super) removal_pending: bool,
+    pub(crate) removal_pending: bool,
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
     /// they were sent, so that the integration can rewind. The limit covers both sent and unsent
     /// entries. `meta.sent_below` is the integration's position.
@@ -99,7 +104,7 @@ pub(super) struct Queue {
     lost: u64,
     losses: Option<Box<Losses>>,
     /// Only if the queue's name has a tenant.
-    pub(super) bytes: Option<Box<QueueBytes>>,
+    pub(crate) bytes: Option<Box<QueueBytes>>,
 }
 
 /// When `Queue::hot` becomes empty, it is freed if its capacity exceeds this many entries.
@@ -129,13 +134,13 @@ fn range_end(range: &PacketIdRange) -> u64 {
 }
 
 impl Queue {
-    pub(super) fn new(number: u64, incarnation: Incarnation) -> Self {
+    pub(crate) fn new(number: u64, incarnation: Incarnation) -> Self {
         let meta = QueueMeta { number, incarnation, next_seq: 1, ..QueueMeta::default() };
         Self { expiries: ExpiryOrder::new(), ..Self::from_stored(meta, VecDeque::new()) }
     }
 
     /// A queue that was loaded from the database. All its entries are cold.
-    pub(super) fn from_stored(meta: QueueMeta, chunks: VecDeque<Chunk>) -> Self {
+    pub(crate) fn from_stored(meta: QueueMeta, chunks: VecDeque<Chunk>) -> Self {
         let next = meta.next_seq;
         let stored_floor = meta.unacked.first().unwrap_or(next);
         Self {
@@ -169,38 +174,38 @@ impl Queue {
     }
 
     /// Called when the stored entries were converted from version 1 into these chunks.
-    pub(super) fn finish_conversion(&mut self, chunks: VecDeque<Chunk>) {
+    pub(crate) fn finish_conversion(&mut self, chunks: VecDeque<Chunk>) {
         self.chunks = Chunks::stored(chunks, self.meta.next_seq);
         self.meta.is_version_1 = false;
     }
 
     /// Marks the queue as belonging to an integration. Until [`Self::set_retention_bytes`] sets the
     /// real size limit, the limit is `u64::MAX`, and nothing is removed.
-    pub(super) fn for_integration(self) -> Self {
+    pub(crate) fn for_integration(self) -> Self {
         Self { retention_bytes: Some(u64::MAX), ..self }
     }
 
     /// Called after a crash. It is unknown which of the reserved packet IDs were used, so all of
     /// them count as used. Returns `true` if this clears `sent_below_exact`, in which case the
     /// queue must be written again.
-    pub(super) fn recover(&mut self) -> bool {
+    pub(crate) fn recover(&mut self) -> bool {
         // A reservation in the log shows that the client was connected after the last checkpoint.
         self.meta.has_reader |= self.has_reserved;
         self.maybe_sent_below = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
     }
 
-    pub(super) fn depth(&self) -> u64 {
+    pub(crate) fn depth(&self) -> u64 {
         self.meta.unacked.len()
     }
 
     /// The size of a tenant's queue, as far as it is measured.
-    pub(super) fn count_bytes(&mut self) -> u64 {
+    pub(crate) fn count_bytes(&mut self) -> u64 {
         self.bytes.as_mut().map_or(0, |bytes| bytes.count(&self.meta.unacked))
     }
 
     /// Call this before appending entries that are not part of the log replay.
-    pub(super) fn end_replay(&mut self) {
+    pub(crate) fn end_replay(&mut self) {
         if self.first_seq_after_replay.is_none() {
             self.first_seq_after_replay = Some(self.meta.next_seq);
         }
@@ -241,26 +246,26 @@ impl Queue {
         pubrecs.take_while(move |seq| *seq < end).filter(|seq| self.meta.unacked.contains(*seq))
     }
 
-    pub(super) fn stored_floor(&self) -> u64 {
+    pub(crate) fn stored_floor(&self) -> u64 {
         self.stored_floor
     }
 
     /// Whether entries above the floor have been removed.
-    pub(super) fn has_gaps(&self) -> bool {
+    pub(crate) fn has_gaps(&self) -> bool {
         self.floor() + self.depth() < self.meta.next_seq
     }
 
-    pub(super) fn chunks(&self) -> &Chunks {
+    pub(crate) fn chunks(&self) -> &Chunks {
         &self.chunks
     }
 
     #[cfg(test)]
-    pub(super) fn hot_capacity(&self) -> usize {
+    pub(crate) fn hot_capacity(&self) -> usize {
         self.hot.capacity()
     }
 
     /// How the memory counters change when the queue is removed.
-    pub(super) fn removal_delta(&self) -> CounterDelta {
+    pub(crate) fn removal_delta(&self) -> CounterDelta {
         CounterDelta {
             hot_bytes: -(self.hot_bytes as isize),
             unstored_chunk_bytes: -(self.chunks.unstored_bytes() as isize),
@@ -278,7 +283,7 @@ impl Queue {
     /// Adds the entries that are not in the queue yet. The caller must have applied the queue's
     /// time to live to entries without an expiry time. Then enforces `limit`, and evicts messages
     /// if memory is short.
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         mut entries: Vec<QueueEntry>,
         limit: QueueLimit,
@@ -407,7 +412,7 @@ impl Queue {
     }
 
     /// Removes the oldest removable entries below `end`, until at most `kept` are left there.
-    pub(super) fn give_way(&mut self, end: u64, kept: u64) -> CounterDelta {
+    pub(crate) fn give_way(&mut self, end: u64, kept: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         if self.retention_bytes.is_some() {
             self.remove_below(end.saturating_sub(kept), &mut delta);
@@ -435,7 +440,7 @@ impl Queue {
         }
     }
 
-    /// Sizes are tracked per *extent*, a range of sequence numbers (see `queue_limits`). If their
+    /// Sizes are tracked per *extent*, a range of sequence numbers (see `limits`). If their
     /// total exceeds `max_bytes`, this forgets the oldest extent and returns its end.
     fn pop_extent_above(&mut self, max_bytes: u64) -> Option<u64> {
         // When splitting the oldest extent, use the first unsent entry as its start. The floor can
@@ -520,12 +525,12 @@ impl Queue {
     // === bursts in a DEVICE queue ===
 
     /// How much of the budget for bursts the queue uses. 0 if it is not in a burst.
-    pub(super) fn burst_bytes(&self) -> u64 {
+    pub(crate) fn burst_bytes(&self) -> u64 {
         self.meta.extents.bytes()
     }
 
     /// Records that the reader has taken entries out of the queue.
-    pub(super) fn mark_progress(&mut self) {
+    pub(crate) fn mark_progress(&mut self) {
         self.meta.has_reader = true;
         self.has_acked = true;
         self.progress = self.progress.wrapping_add(1);
@@ -533,7 +538,7 @@ impl Queue {
 
     /// Removes the oldest entries until the queue is within `max_bytes` or within `limit`. In the
     /// second case, the burst ends.
-    pub(super) fn trim_burst(&mut self, limit: u64, max_bytes: u64, delta: &mut CounterDelta) {
+    pub(crate) fn trim_burst(&mut self, limit: u64, max_bytes: u64, delta: &mut CounterDelta) {
         self.meta.extents.forget_below(self.meta.sent_below);
         while let Some(end) = self.pop_extent_above(max_bytes) {
             delta.exceeds_burst_budget = true;
@@ -548,7 +553,7 @@ impl Queue {
 
     /// Returns the queue to `limit`, because its reader has stalled. If expired entries would
     /// displace valid ones, a scan becomes due instead, and [`Self::expire`] ends the burst.
-    pub(super) fn end_burst(&mut self, limit: u64, now_ms: u64, delta: &mut CounterDelta) {
+    pub(crate) fn end_burst(&mut self, limit: u64, now_ms: u64, delta: &mut CounterDelta) {
         self.meta.has_reader = false;
         // Entries that the client may have acknowledged before a crash must not count as dropped.
         self.end_replay();
@@ -572,7 +577,7 @@ impl Queue {
     /// A faster [`Self::append`] for the queue of a lagging integration: adds the messages directly
     /// to its chunks. Changes nothing and returns `None` for any other queue, if the queue has hot
     /// entries or no size limit yet, or if the messages are duplicates or are not in the log.
-    pub(super) fn append_pointers(
+    pub(crate) fn append_pointers(
         &mut self,
         batch: &LogBatch,
         pointers: &[QueuePointer],
@@ -628,7 +633,7 @@ impl Queue {
         Some(delta)
     }
 
-    pub(super) fn progress(&self) -> IntegrationProgress {
+    pub(crate) fn progress(&self) -> IntegrationProgress {
         let first_seq = self.floor();
         let next_seq = self.meta.next_seq;
         let position = self.meta.sent_below.clamp(first_seq, next_seq);
@@ -638,7 +643,7 @@ impl Queue {
 
     /// Sets the size limit of an integration's queue, and removes the oldest entries if the queue
     /// exceeds it.
-    pub(super) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
+    pub(crate) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.retention_bytes = Some(max_bytes);
         self.enforce_retention_bytes(max_bytes, &mut delta);
@@ -657,7 +662,7 @@ impl Queue {
     }
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
-    pub(super) fn remove_below(&mut self, end: u64, delta: &mut CounterDelta) {
+    pub(crate) fn remove_below(&mut self, end: u64, delta: &mut CounterDelta) {
         self.meta.unacked.remove_below(end.min(self.meta.sent_below));
         self.note_loss_below(end, Cause::Limit);
         let unsent = self.meta.unacked.remove_below(end);
@@ -668,7 +673,7 @@ impl Queue {
     }
 
     /// Marks everything below `position` as sent and evicts it from memory.
-    pub(super) fn set_position(&mut self, position: u64, log_range: &LogRange) -> CounterDelta {
+    pub(crate) fn set_position(&mut self, position: u64, log_range: &LogRange) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.acked += position.saturating_sub(self.meta.sent_below);
         self.meta.sent_below = position;
@@ -681,7 +686,7 @@ impl Queue {
     // === reading and acknowledging ===
 
     /// Removes acknowledged entries.
-    pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
+    pub(crate) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
             if self.forget(seq, &mut delta) {
@@ -700,7 +705,7 @@ impl Queue {
     }
 
     /// Records the exact send position of a connection that has ended.
-    pub(super) fn close(&mut self, sent_below: u64) -> CounterDelta {
+    pub(crate) fn close(&mut self, sent_below: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
         self.meta.sent_below_exact = true;
@@ -711,13 +716,13 @@ impl Queue {
     }
 
     /// Records the send position of a connection that is still open.
-    pub(super) fn mark_sent(&mut self, sent_below: u64) {
+    pub(crate) fn mark_sent(&mut self, sent_below: u64) {
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
         self.meta.sent_below_exact = false;
     }
 
     /// Removes entries that cannot be read.
-    pub(super) fn remove_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
+    pub(crate) fn remove_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
             delta.damaged += u64::from(self.lose(seq, Cause::Damaged, &mut delta));
@@ -728,7 +733,7 @@ impl Queue {
     }
 
     /// Removes entries that were moved to another queue or dropped. `sent_below` does not change.
-    pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
+    pub(crate) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
             self.forget(seq, &mut delta);
@@ -752,7 +757,7 @@ impl Queue {
     }
 
     /// Records that the PUBREC of these entries is stored.
-    pub(super) fn mark_received(&mut self, seqs: &[u64]) {
+    pub(crate) fn mark_received(&mut self, seqs: &[u64]) {
         // A sequence number from `next_seq` on belongs to an entry that was lost in a crash. The
         // log replay adds it again with the same number.
         let QueueMeta { next_seq, unacked, pubrecs, .. } = &mut self.meta;
@@ -761,7 +766,7 @@ impl Queue {
     }
 
     /// Records reserved packet IDs. Recording the same range again has no effect.
-    pub(super) fn reserve(&mut self, range: PacketIdRange) {
+    pub(crate) fn reserve(&mut self, range: PacketIdRange) {
         let is_known = self.meta.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
         if range.count == 0 || is_known || range_end(&range) <= self.floor() {
             return;
@@ -791,7 +796,7 @@ impl Queue {
 
     /// Called when a client connects. The entries in `trimmed` can no longer be acknowledged, so
     /// they are lost. Returns the state of the queue, and the number of these entries.
-    pub(super) fn attach(&mut self) -> (QueueState, u64) {
+    pub(crate) fn attach(&mut self) -> (QueueState, u64) {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         let sent_below = self.never_sent_from();
         let is_in_use = |range: &&PacketIdRange| {
@@ -809,12 +814,12 @@ impl Queue {
 
     /// Forgets the trimmed entries without counting them as dropped. Entries trimmed during a log
     /// replay were already counted before the restart.
-    pub(super) fn forget_trimmed(&mut self) {
+    pub(crate) fn forget_trimmed(&mut self) {
         self.trimmed.clear();
     }
 
     /// The number of messages that are lost when the queue is removed.
-    pub(super) fn lost_on_removal(&self) -> u64 {
+    pub(crate) fn lost_on_removal(&self) -> u64 {
         if self.retention_bytes.is_some() {
             let IntegrationProgress { position, next_seq, .. } = self.progress();
             return next_seq - position;
@@ -823,26 +828,26 @@ impl Queue {
     }
 
     /// The connection has sent nothing above `sent_to`, so trimmed entries above it are lost.
-    pub(super) fn drop_unsent_trimmed(&mut self, sent_to: u64) -> CounterDelta {
+    pub(crate) fn drop_unsent_trimmed(&mut self, sent_to: u64) -> CounterDelta {
         let lost = self.trimmed.split_off(&sent_to.saturating_add(1)).len() as u64;
         self.trimmed_delta(lost)
     }
 
     /// Counts this many trimmed entries as dropped.
-    pub(super) fn trimmed_delta(&self, dropped: u64) -> CounterDelta {
+    pub(crate) fn trimmed_delta(&self, dropped: u64) -> CounterDelta {
         let exceeds_burst_budget = self.trimmed_by_budget;
         CounterDelta { dropped, exceeds_burst_budget, ..CounterDelta::default() }
     }
 
     /// Which of these entries are still in the queue, and whether their PUBREC is stored.
-    pub(super) fn unacknowledged(&self, seqs: &[u64]) -> Vec<(u64, bool)> {
+    pub(crate) fn unacknowledged(&self, seqs: &[u64]) -> Vec<(u64, bool)> {
         let unacked = seqs.iter().filter(|seq| self.meta.unacked.contains(**seq));
         unacked.map(|seq| (*seq, self.meta.pubrecs.contains(seq))).collect()
     }
 
     /// The sequence numbers of the next page and the chunks that contain them, or `None` if the
     /// page does not start with a cold entry. A page never mixes cold and hot entries.
-    pub(super) fn cold_page(
+    pub(crate) fn cold_page(
         &self,
         after: u64,
         max_messages: usize,
@@ -855,7 +860,7 @@ impl Queue {
     }
 
     /// The hot entries above `after`. The first one is returned even if it exceeds `max_bytes`.
-    pub(super) fn hot_page(
+    pub(crate) fn hot_page(
         &self,
         after: u64,
         max_messages: usize,
@@ -885,13 +890,13 @@ impl Queue {
     // === expired entries in a full queue ===
 
     /// Whether expired entries must be removed. Resets the flag.
-    pub(super) fn take_scan_due(&mut self) -> bool {
+    pub(crate) fn take_scan_due(&mut self) -> bool {
         std::mem::take(&mut self.scan_due)
     }
 
     /// Removes expired entries, and then the oldest entries until the queue is within `limit`.
     /// `cold` describes the entries that are not in memory.
-    pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
+    pub(crate) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let mut expired = Vec::new();
         let hot = (self.hot_first..).zip(&self.hot).map(|(seq, entry)| Expiry {
@@ -945,19 +950,19 @@ impl Queue {
     // === expired entries in an APPLICATION queue ===
 
     /// Records that the connection has read the entries up to `seq`.
-    pub(super) fn mark_read(&mut self, seq: u64) {
+    pub(crate) fn mark_read(&mut self, seq: u64) {
         self.read_below = self.read_below.max(seq + 1);
     }
 
     /// Entries from this sequence number on were never sent, and the current connection has not
     /// read them. Earlier entries must stay even if they have expired: a connection may still
     /// deliver them, or count them as dropped.
-    pub(super) fn unread_from(&self) -> u64 {
+    pub(crate) fn unread_from(&self) -> u64 {
         self.never_sent_from().max(self.read_below)
     }
 
     /// Removes the expired entries `seqs`, unless a connection has read them in the meantime.
-    pub(super) fn remove_unread_expired(&mut self, seqs: &[u64]) -> CounterDelta {
+    pub(crate) fn remove_unread_expired(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let from = self.unread_from();
         for &seq in seqs {
@@ -972,7 +977,7 @@ impl Queue {
     // === message history ===
 
     /// The place of the last message that was added.
-    pub(super) fn newest_place(&self) -> Place {
+    pub(crate) fn newest_place(&self) -> Place {
         // The entries of a restored cluster backup were never in this log.
         let newest =
             self.meta.last_sources.last().filter(|last| last.incarnation != LogIncarnation::NONE);
@@ -980,7 +985,7 @@ impl Queue {
     }
 
     /// The first entry from `seq` on that the reader has not finished.
-    pub(super) fn waiting_from(&self, seq: u64) -> Option<(u64, Locator)> {
+    pub(crate) fn waiting_from(&self, seq: u64) -> Option<(u64, Locator)> {
         let seq =
             self.meta.unacked.above(seq.max(self.finished_below()).saturating_sub(1)).next()?;
         Some((seq, self.locate(seq)))
@@ -1026,7 +1031,7 @@ impl Queue {
     }
 
     /// The losses of a queue that has been removed. See [`QueueLosses::close`].
-    pub(super) fn lose_all(
+    pub(crate) fn lose_all(
         &mut self,
         key: &QueueKey,
         replayed_at: Option<LogOffset>,
@@ -1044,11 +1049,11 @@ impl Queue {
         losses
     }
 
-    pub(super) fn has_losses(&self) -> bool {
+    pub(crate) fn has_losses(&self) -> bool {
         self.losses.is_some()
     }
 
-    pub(super) fn take_losses(&mut self, key: &QueueKey) -> QueueLosses {
+    pub(crate) fn take_losses(&mut self, key: &QueueKey) -> QueueLosses {
         let QueueMeta { number, incarnation, .. } = self.meta;
         let losses = self.losses.take().map(|losses| losses.into_runs()).unwrap_or_default();
         QueueLosses { key: key.clone(), number, incarnation, newest: self.newest_place(), losses }
@@ -1058,7 +1063,7 @@ impl Queue {
 
     /// Begins a write to the database, which [`Self::finish_write`] ends. Adds the hot entries to
     /// chunks, and returns the chunks to store and to delete.
-    pub(super) fn begin_write(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
+    pub(crate) fn begin_write(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
         let mut delta = CounterDelta::default();
         self.pack(log_range, &mut delta);
         let before = self.chunks.unstored_bytes();
@@ -1076,7 +1081,7 @@ impl Queue {
     /// Finishes a write to the database. The database now contains all entries below
     /// `written_below`. If the write failed, `written_below` is `None`, and the next write must
     /// repeat the deletions.
-    pub(super) fn finish_write(
+    pub(crate) fn finish_write(
         &mut self,
         written_below: Option<u64>,
         deleted: Vec<Chunk>,
@@ -1100,7 +1105,7 @@ impl Queue {
     }
 
     /// Whether the next checkpoint must visit the queue again.
-    pub(super) fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.chunks.has_changes() || !self.hot.is_empty()
     }
 }

@@ -1,4 +1,4 @@
-//! The encoding of records in the database that checkpoints write to. Each record starts with a
+//! The records in the database that describe a queue and list its chunks. Each record starts with a
 //! version, and an unknown version is an error.
 
 use std::collections::VecDeque;
@@ -9,73 +9,9 @@ use sluice_storage::{
     put_varint,
 };
 
-use super::chunks::Chunk;
-use super::format::{
-    new_record, open_record, put_difference, put_id_range, read_difference, read_id_range,
-};
-use super::queue_meta::QueueMeta;
-use super::version_1;
-
-pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
-
-/// How much of the log the database covers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Checkpoint {
-    /// The incarnation of the log.
-    pub(super) log: LogIncarnation,
-    /// The database contains the changes to tables and queues from all log records below this
-    /// offset. For subscriptions and retained messages, it contains those below `committed`
-    /// instead.
-    pub(super) applied: LogOffset,
-    /// The log offset of the dispatcher's last commit. `state` is the dispatcher's state at that
-    /// offset. `committed` can be above `applied`, because the log and the dispatcher keep running
-    /// while a checkpoint reads the two offsets.
-    pub(super) committed: LogOffset,
-    pub(super) state: Vec<u8>,
-    /// Set by a clean shutdown: no message was sent to a client after this checkpoint.
-    pub(super) clean: bool,
-}
-
-impl Checkpoint {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = new_record(32 + self.state.len());
-        out.put_u64_le(self.log.get());
-        out.put_u64_le(self.applied.get());
-        out.put_u64_le(self.committed.get());
-        out.push(u8::from(self.clean));
-        out.extend_from_slice(&self.state);
-        out
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
-        let mut reader = open_record("checkpoint record", bytes)?;
-        Ok(Self {
-            log: LogIncarnation::new(reader.u64()?),
-            applied: LogOffset::new(reader.u64()?),
-            committed: LogOffset::new(reader.u64()?),
-            clean: reader.u8()? == 1,
-            state: reader.rest().to_vec(),
-        })
-    }
-}
-
-// === rows ===
-
-/// Encodes the value of a table row, and the log offset at which the row was written.
-pub(super) fn row_record(offset: LogOffset, value: &[u8]) -> Vec<u8> {
-    let mut out = new_record(9 + value.len());
-    out.put_u64_le(offset.get());
-    out.extend_from_slice(value);
-    out
-}
-
-/// Returns the log offset and the value of a table row.
-pub(super) fn read_row(bytes: &[u8]) -> Result<(LogOffset, &[u8]), StorageError> {
-    let mut reader = open_record("table row", bytes)?;
-    Ok((LogOffset::new(reader.u64()?), reader.rest()))
-}
-
-// === queues ===
+use super::meta::QueueMeta;
+use crate::chunks::{Chunk, version_1};
+use crate::format::{put_difference, put_id_range, read_difference, read_id_range};
 
 const QUEUE_VERSION: u8 = 3;
 const LIST_VERSION: u8 = 2;
@@ -92,7 +28,7 @@ const MAX_SHORT_LIST_CHUNKS: usize = 8;
 /// Replaces the number of chunks in a queue record if the list has its own record.
 const SEPARATE_LIST: u8 = u8::MAX;
 
-pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
+pub(crate) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
     out.push(QUEUE_VERSION);
     out.put_u64_le(meta.number);
@@ -138,12 +74,12 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
 }
 
 /// Whether the queue record contains the list of chunks.
-pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
+pub(crate) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
     chunks.len() <= MAX_SHORT_LIST_CHUNKS
 }
 
 /// Decodes a queue record. The list of chunks is `None` if it has its own record.
-pub(super) fn read_queue(
+pub(crate) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
     let version = match bytes.first() {
@@ -250,41 +186,15 @@ fn read_chunks(
     Ok(chunks)
 }
 
-/// The key of a separate list of chunks. It uses the sequence number 0, which no entry has.
-pub(super) fn chunk_list_key(number: u64) -> Vec<u8> {
-    chunk_key(number, 0)
-}
-
-pub(super) fn chunk_list_record(chunks: &VecDeque<Chunk>) -> Vec<u8> {
+pub(crate) fn chunk_list_record(chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = vec![LIST_VERSION];
     put_chunks(&mut out, chunks);
     out
 }
 
-pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageError> {
+pub(crate) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageError> {
     let is_linked = bytes.first() != Some(&UNLINKED_LIST_VERSION);
     let version = if is_linked { LIST_VERSION } else { UNLINKED_LIST_VERSION };
     let mut reader = FieldReader::open("list of queue chunks", bytes, version)?;
     read_chunks(&mut reader, usize::MAX, is_linked)
-}
-
-// === chunk keys ===
-
-/// The key of the chunk that starts at `seq` in the queue with this `number`. It is big endian, so
-/// that the chunks of a queue sort by sequence number.
-pub(super) fn chunk_key(number: u64, seq: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(16);
-    key.put_u64(number);
-    key.put_u64(seq);
-    key
-}
-
-pub(super) fn chunk_queue_number(key: &[u8]) -> Result<u64, StorageError> {
-    let number = key.first_chunk().copied().map(u64::from_be_bytes);
-    number.ok_or_else(|| StorageError::Damaged("queue entry: the key is too short".into()))
-}
-
-pub(super) fn chunk_first_seq(key: &[u8]) -> Result<u64, StorageError> {
-    let seq = key.get(8..16).and_then(|seq| seq.try_into().ok()).map(u64::from_be_bytes);
-    seq.ok_or_else(|| StorageError::Damaged("queue entry: the key is too short".into()))
 }

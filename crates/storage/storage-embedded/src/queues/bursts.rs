@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// The queues that are in a burst, and their use of the budget.
 #[derive(Debug)]
-pub(super) struct Bursts {
+pub(crate) struct Bursts {
     budget: AtomicU64,
     /// Never lock a shard of the queues while holding this lock.
     state: Mutex<State>,
@@ -32,27 +32,27 @@ struct Burst {
 }
 
 impl Bursts {
-    pub(super) fn new(budget: u64) -> Self {
+    pub(crate) fn new(budget: u64) -> Self {
         Self { budget: budget.into(), state: Mutex::default() }
     }
 
-    pub(super) fn are_enabled(&self) -> bool {
+    pub(crate) fn are_enabled(&self) -> bool {
         self.budget.load(Ordering::Relaxed) > 0
     }
 
     /// Returns `false` if the budget is already larger.
-    pub(super) fn raise_budget(&self, bytes: u64) -> bool {
+    pub(crate) fn raise_budget(&self, bytes: u64) -> bool {
         self.budget.fetch_max(bytes, Ordering::Relaxed) <= bytes
     }
 
     /// Whether the budget is far from used up.
-    pub(super) fn have_room(&self) -> bool {
+    pub(crate) fn have_room(&self) -> bool {
         !NearlyFull::is_near(self.state.lock().total_bytes, self.budget.load(Ordering::Relaxed))
     }
 
     /// The bytes that a queue may use. A larger one shrinks at its next append, or at the next
     /// checkpoint.
-    pub(super) fn allowance(&self, queue_number: u64) -> u64 {
+    pub(crate) fn allowance(&self, queue_number: u64) -> u64 {
         let state = self.state.lock();
         let own = state.by_queue_number.get(&queue_number).map(|burst| burst.bytes);
         let queues = state.by_queue_number.len() + usize::from(own.is_none());
@@ -61,7 +61,7 @@ impl Bursts {
     }
 
     /// Starts the timeout of a new burst. `is_recovered`: the burst began before the last restart.
-    pub(super) fn begin(&self, key: &QueueKey, queue_number: u64, is_recovered: bool) {
+    pub(crate) fn begin(&self, key: &QueueKey, queue_number: u64, is_recovered: bool) {
         let deadline = (!is_recovered).then(|| Instant::now() + FIRST_ACK_TIMEOUT);
         let burst = Burst { key: key.clone(), bytes: 0, deadline };
         let mut state = self.state.lock();
@@ -71,7 +71,7 @@ impl Bursts {
     }
 
     /// Records how much of the budget a burst uses. 0 ends the burst.
-    pub(super) fn set_bytes(&self, queue_number: u64, bytes: u64) {
+    pub(crate) fn set_bytes(&self, queue_number: u64, bytes: u64) {
         let mut state = self.state.lock();
         let Some(burst) = state.by_queue_number.get_mut(&queue_number) else { return };
         let before = std::mem::replace(&mut burst.bytes, bytes);
@@ -82,7 +82,7 @@ impl Bursts {
     }
 
     /// Whether the reader has stalled. `has_acked`: it has acknowledged since the last call.
-    pub(super) fn check_stalled(&self, queue_number: u64, has_acked: bool) -> bool {
+    pub(crate) fn check_stalled(&self, queue_number: u64, has_acked: bool) -> bool {
         let mut state = self.state.lock();
         let Some(burst) = state.by_queue_number.get_mut(&queue_number) else { return false };
         let now = Instant::now();
@@ -93,7 +93,7 @@ impl Bursts {
     }
 
     /// The queues that are in a burst, with their numbers.
-    pub(super) fn queues(&self) -> Vec<(QueueKey, u64)> {
+    pub(crate) fn queues(&self) -> Vec<(QueueKey, u64)> {
         let state = self.state.lock();
         state.by_queue_number.iter().map(|(number, burst)| (burst.key.clone(), *number)).collect()
     }

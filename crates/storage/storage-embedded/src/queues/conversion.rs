@@ -1,24 +1,22 @@
-//! Packs the entries of queues in record version 1 (see `version_1`) into chunks, after recovery
-//! has succeeded. The record of a queue is written last, so the next start repeats an interrupted
-//! conversion.
+//! Packs the entries of queues in record version 1 (see `chunks::version_1`) into chunks, after
+//! recovery has succeeded. The record of a queue is written last, so the next start repeats an
+//! interrupted conversion.
 
 use std::collections::BTreeSet;
 
 use sluice_storage::{QueueKey, StorageError};
 use sluice_storage_io::{Database, Space, WriteBatch};
 
-use super::checkpoint::BATCH_BYTES;
-use super::chunks::{Chunks, visit_chunk};
-use super::format::key_bytes;
-use super::queue_meta::{CounterDelta, QueueMeta};
-use super::queues::Queues;
-use super::records::{
-    chunk_first_seq, chunk_key, chunk_list_key, chunk_list_record, has_short_list, queue_record,
-    read_queue,
-};
+use super::Queues;
+use crate::chunks::{Chunks, visit_chunk};
+use crate::database::BATCH_BYTES;
+use crate::database::records::{chunk_first_seq, chunk_key, chunk_list_key};
+use crate::format::key_bytes;
+use crate::queue::meta::{CounterDelta, QueueMeta};
+use crate::queue::records::{chunk_list_record, has_short_list, queue_record, read_queue};
 
 /// Converts the queues that were loaded from version 1. Call this before they receive entries.
-pub(super) fn convert_queues(database: &dyn Database, queues: &Queues) -> Result<(), StorageError> {
+pub(crate) fn convert_queues(database: &dyn Database, queues: &Queues) -> Result<(), StorageError> {
     let mut keys = Vec::new();
     for shard in queues.shards() {
         let shard = shard.lock();
@@ -105,7 +103,7 @@ fn pack_batch(
 /// Panics if what was read changes when it is written in the current version and read again.
 #[cfg(any(test, feature = "test-util"))]
 pub fn convert_as_version_1(body: &[u8]) {
-    use super::version_1::{VERSION, read_entry};
+    use crate::chunks::version_1::{VERSION, read_entry};
 
     let record = [&[VERSION], body].concat();
     let mut chunks = Chunks::default();

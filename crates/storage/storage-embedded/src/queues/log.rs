@@ -5,17 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{AppendCallback, AppendOutcome, Durability, Incarnation, QueueKey};
 
-use super::format::queue_frame;
-use super::queue_meta::LogRange;
-use super::queues::Queues;
-use super::wal::{Frame, FrameKind, Wal};
+use super::Queues;
+use crate::format::queue_frame;
+use crate::queue::meta::LogRange;
+use crate::wal::{Frame, FrameKind, Wal};
 
-pub(super) fn log_range(wal: &Wal) -> LogRange {
+pub(crate) fn log_range(wal: &Wal) -> LogRange {
     LogRange { incarnation: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
 /// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.
-pub(super) fn submit_removal(
+pub(crate) fn submit_removal(
     wal: &Wal,
     queues: &Arc<Queues>,
     key: QueueKey,

@@ -5,6 +5,11 @@
 //!
 //! The `queue` module explains *hot* and *cold* entries, and *chunks*.
 
+mod bursts;
+pub(crate) mod conversion;
+pub(crate) mod log;
+pub(crate) mod pointer_index;
+
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -19,20 +24,20 @@ use sluice_storage::{
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
-use super::bursts::Bursts;
-use super::chunks::{Chunk, PageSources};
-use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
-use super::losses::QueueLosses;
-use super::pointer_index::PointerIndex;
-use super::queue::Queue;
-use super::queue_bytes::QueueBytes;
-use super::queue_limits::{Limits, QueueLimit, reached_limit};
-use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
-use super::settings::EmbeddedSettings;
-use super::wal::FrameKind;
+use self::bursts::Bursts;
+use self::pointer_index::PointerIndex;
+use crate::chunks::{Chunk, PageSources};
+use crate::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
+use crate::queue::Queue;
+use crate::queue::limits::{Limits, QueueLimit, reached_limit};
+use crate::queue::losses::QueueLosses;
+use crate::queue::meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
+use crate::queue::tenant_bytes::QueueBytes;
+use crate::settings::EmbeddedSettings;
+use crate::wal::FrameKind;
 
 const SHARDS: usize = 64;
-pub(super) const RECOVERED_PER_CHECKPOINT: usize = 2048;
+pub(crate) const RECOVERED_PER_CHECKPOINT: usize = 2048;
 /// A checkpoint starts early when more than 1/32 of a queue's limit has been acknowledged since the
 /// last one.
 ///
@@ -53,7 +58,7 @@ const APPLICATION_SCAN_PAGE: usize = 1024;
 const HASH_SEEDS: [u64; 4] = [0x51, 0x1c, 0xe5, 0x0a];
 
 #[derive(Debug)]
-pub(super) struct Queues {
+pub(crate) struct Queues {
     shards: Vec<Mutex<QueueShard>>,
     hasher: RandomState,
     settings: EmbeddedSettings,
@@ -81,20 +86,20 @@ pub(super) struct Queues {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct QueueShard {
+pub(crate) struct QueueShard {
     /// A queue is large, and half of the map's slots can be empty, so it is boxed.
-    pub(super) queues: HashMap<QueueKey, Box<Queue>, RandomState>,
+    pub(crate) queues: HashMap<QueueKey, Box<Queue>, RandomState>,
     /// The queues that the next checkpoint must visit.
     dirty: Vec<QueueKey>,
     /// Recovery has changed these queues. Each checkpoint writes only some of them.
     recovered: Vec<QueueKey>,
     /// Periodic checks visit only these: see [`Queues::needs_watching`].
     watched: HashSet<QueueKey, RandomState>,
-    pub(super) pointers: PointerIndex,
+    pub(crate) pointers: PointerIndex,
 }
 
 impl QueueShard {
-    pub(super) fn get(&self, key: &QueueKey, number: u64) -> Option<&Queue> {
+    pub(crate) fn get(&self, key: &QueueKey, number: u64) -> Option<&Queue> {
         self.queues.get(key).map(Box::as_ref).filter(|queue| queue.meta.number == number)
     }
 
@@ -125,7 +130,7 @@ impl QueueShard {
 
 /// Where to find a *page*: the messages that one read of a queue returns.
 #[derive(Debug)]
-pub(super) enum PagePlan {
+pub(crate) enum PagePlan {
     /// The messages, which were in memory, and the queue's `next_seq`.
     Hot(Vec<QueuedMessage>, u64),
     /// The entries must be read from disk.
@@ -133,7 +138,7 @@ pub(super) enum PagePlan {
 }
 
 impl Queues {
-    pub(super) fn new(settings: EmbeddedSettings) -> Self {
+    pub(crate) fn new(settings: EmbeddedSettings) -> Self {
         let [k0, k1, k2, k3] = HASH_SEEDS;
         let hasher = RandomState::with_seeds(k0, k1, k2, k3);
         let shard = || {
@@ -158,17 +163,17 @@ impl Queues {
         }
     }
 
-    pub(super) fn shard(&self, key: &QueueKey) -> MutexGuard<'_, QueueShard> {
+    pub(crate) fn shard(&self, key: &QueueKey) -> MutexGuard<'_, QueueShard> {
         // The map inside the shard chooses its bucket by the lower half of the same hash.
         let upper_half = self.hasher.hash_one(key) >> 32;
         self.shards[upper_half as usize % SHARDS].lock()
     }
 
-    pub(super) fn shards(&self) -> impl Iterator<Item = &Mutex<QueueShard>> {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Mutex<QueueShard>> {
         self.shards.iter()
     }
 
-    pub(super) fn hot_bytes(&self) -> u64 {
+    pub(crate) fn hot_bytes(&self) -> u64 {
         u64::try_from(self.hot_bytes.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
@@ -181,18 +186,18 @@ impl Queues {
     }
 
     /// Whether messages must be evicted from memory early.
-    pub(super) fn is_memory_short(&self) -> bool {
+    pub(crate) fn is_memory_short(&self) -> bool {
         self.memory_pressure() != MemoryPressure::Low
     }
 
     /// Whether so many chunks are waiting that the next checkpoint must start early.
-    pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
+    pub(crate) fn has_too_many_unstored_chunks(&self) -> bool {
         u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0)
             > self.settings.max_queue_memory_bytes
     }
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
-    pub(super) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
+    pub(crate) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
         if delta.hot_bytes != 0 {
             self.hot_bytes.fetch_add(delta.hot_bytes as i64, Ordering::Relaxed);
         }
@@ -219,7 +224,7 @@ impl Queues {
     // === recovery ===
 
     /// Adds a queue that was loaded from the database.
-    pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
+    pub(crate) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
         let queue =
             self.register_if_integration(&key, measured(&key, Queue::from_stored(meta, chunks)));
         if !key.is_application() && queue.burst_bytes() > 0 {
@@ -235,7 +240,7 @@ impl Queues {
     }
 
     /// Calls [`Queue::recover`] on every queue. Recovery must have applied all queue frames.
-    pub(super) fn recover_after_crash(&self) {
+    pub(crate) fn recover_after_crash(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
             let QueueShard { queues, recovered, .. } = &mut *shard;
@@ -246,7 +251,7 @@ impl Queues {
     }
 
     /// Lists the queues that were loaded in their shards' [`PointerIndex`].
-    pub(super) fn index_pointers(&self) {
+    pub(crate) fn index_pointers(&self) {
         for shard in &self.shards {
             let QueueShard { queues, pointers, .. } = &mut *shard.lock();
             for (key, queue) in queues {
@@ -257,14 +262,14 @@ impl Queues {
     }
 
     /// The dispatcher will process the log up to `end` again.
-    pub(super) fn set_replay_end(&self, end: LogOffset) {
+    pub(crate) fn set_replay_end(&self, end: LogOffset) {
         self.replay_end.store(end, Ordering::Relaxed);
     }
 
     // === frames ===
 
     /// Applies a queue frame. Applying it again has no effect.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &self,
         offset: LogOffset,
         kind: FrameKind,
@@ -370,7 +375,7 @@ impl Queues {
 
     /// Prepares the queue for a new connection, and returns its state. Returns `None` if the queue
     /// does not exist or is being removed.
-    pub(super) fn attach(&self, key: &QueueKey, incarnation: Incarnation) -> Option<QueueState> {
+    pub(crate) fn attach(&self, key: &QueueKey, incarnation: Incarnation) -> Option<QueueState> {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
         let (state, lost) = queue.attach();
@@ -384,7 +389,7 @@ impl Queues {
         Some(state)
     }
 
-    pub(super) fn append(
+    pub(crate) fn append(
         &self,
         append: QueueAppend,
         log_range: &LogRange,
@@ -441,7 +446,7 @@ impl Queues {
     /// A faster [`Self::append`] for the queue of a lagging integration: adds only pointers into
     /// the log. If it returns `None`, it has added nothing, and the caller must use
     /// [`Self::append`].
-    pub(super) fn append_pointers(
+    pub(crate) fn append_pointers(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -466,7 +471,7 @@ impl Queues {
     /// the connection may have sent. If the queue limit has removed entries above `sent_to`, the
     /// client will never receive them, so this counts them as dropped. A caller that only inspects
     /// the queue passes `u64::MAX`.
-    pub(super) fn locate_page(
+    pub(crate) fn locate_page(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -500,7 +505,7 @@ impl Queues {
 
     /// Which of these entries are still unacknowledged, and whether their PUBREC is stored.
     /// Returns `None` if the queue no longer exists.
-    pub(super) fn unacknowledged(
+    pub(crate) fn unacknowledged(
         &self,
         key: &QueueKey,
         queue_number: u64,
@@ -513,7 +518,7 @@ impl Queues {
 
     /// Like [`Self::unacknowledged`], for a page that was read from disk. Also counts the entries
     /// above `sent_to` that were trimmed during the read, because the next read starts after them.
-    pub(super) fn finish_page(
+    pub(crate) fn finish_page(
         &self,
         key: &QueueKey,
         queue_number: u64,
@@ -530,7 +535,7 @@ impl Queues {
 
     /// Acknowledges entries. Returns whether the next checkpoint must start early
     /// ([`EARLY_CHECKPOINT_DIVISOR`]).
-    pub(super) fn ack(
+    pub(crate) fn ack(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -553,17 +558,17 @@ impl Queues {
         is_due
     }
 
-    pub(super) fn close(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+    pub(crate) fn close(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| delta = queue.close(sent_below));
         self.apply_delta(key, delta);
     }
 
-    pub(super) fn mark_sent(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+    pub(crate) fn mark_sent(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.modify(key, incarnation, |queue| queue.mark_sent(sent_below));
     }
 
-    pub(super) fn raise_limit(&self, setting: QueueSetting, value: u64) -> bool {
+    pub(crate) fn raise_limit(&self, setting: QueueSetting, value: u64) -> bool {
         match setting {
             QueueSetting::DeviceMessages => self.limits.device.raise(value),
             // Only a cluster has this limit.
@@ -574,18 +579,18 @@ impl Queues {
         }
     }
 
-    pub(super) fn message_limit(&self, key: &QueueKey) -> Option<u64> {
+    pub(crate) fn message_limit(&self, key: &QueueKey) -> Option<u64> {
         match self.limits.of(key).0 {
             QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => Some(messages),
             QueueLimit::Bytes(_) => None,
         }
     }
 
-    pub(super) fn tenants(&self) -> &Arc<TenantStorage> {
+    pub(crate) fn tenants(&self) -> &Arc<TenantStorage> {
         &self.tenants
     }
 
-    pub(super) fn own_limits(&self) -> &OwnLimits {
+    pub(crate) fn own_limits(&self) -> &OwnLimits {
         &self.limits.own
     }
 
@@ -613,7 +618,7 @@ impl Queues {
     }
 
     /// Ends the bursts of stalled readers, and shrinks the others to their share of the budget.
-    pub(super) fn check_bursts(&self, now_ms: u64) {
+    pub(crate) fn check_bursts(&self, now_ms: u64) {
         for (key, number) in self.bursts.queues() {
             let Some(limit) = self.message_limit(&key) else { continue };
             let mut scan_due = false;
@@ -646,19 +651,19 @@ impl Queues {
         queue.for_integration()
     }
 
-    pub(super) fn integration_keys(&self) -> Vec<QueueKey> {
+    pub(crate) fn integration_keys(&self) -> Vec<QueueKey> {
         self.integrations.lock().iter().cloned().collect()
     }
 
     /// The size of the largest integration queue, including the messages that it keeps after they
     /// have been sent.
-    pub(super) fn largest_integration_queue_bytes(&self) -> u64 {
+    pub(crate) fn largest_integration_queue_bytes(&self) -> u64 {
         let keys = self.integration_keys();
         let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
         keys.iter().filter_map(bytes).max().unwrap_or(0)
     }
 
-    pub(super) fn progress(
+    pub(crate) fn progress(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -667,7 +672,7 @@ impl Queues {
         shard.find(key, incarnation).map(|queue| queue.progress()).ok_or(StorageError::Fenced)
     }
 
-    pub(super) fn set_retention_bytes(
+    pub(crate) fn set_retention_bytes(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -679,7 +684,7 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    pub(super) fn remove_below(&self, key: &QueueKey, incarnation: Incarnation, end: u64) {
+    pub(crate) fn remove_below(&self, key: &QueueKey, incarnation: Incarnation, end: u64) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| queue.remove_below(end, &mut delta));
         self.apply_delta(key, delta);
@@ -687,7 +692,7 @@ impl Queues {
 
     /// Marks all messages below the sequence number `position` as sent. Returns whether the next
     /// checkpoint must start early, as in [`Self::ack`].
-    pub(super) fn set_position(
+    pub(crate) fn set_position(
         &self,
         key: &QueueKey,
         incarnation: Incarnation,
@@ -708,11 +713,11 @@ impl Queues {
     // === removal and depth, for all kinds of queues ===
 
     /// Removes entries that cannot be read.
-    pub(super) fn remove_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
+    pub(crate) fn remove_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
         self.update(key, queue_number, |queue| (queue.remove_unreadable(seqs), true));
     }
 
-    pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: Incarnation, seqs: &[u64]) {
+    pub(crate) fn remove_entries(&self, key: &QueueKey, incarnation: Incarnation, seqs: &[u64]) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| {
             delta = queue.remove_entries(seqs);
@@ -727,18 +732,18 @@ impl Queues {
     /// Called when a removal is submitted to the log. From now on, [`Self::attach`] returns `None`.
     /// A later request to open the queue must therefore go through the log, and is applied after
     /// the removal.
-    pub(super) fn mark_removal_pending(&self, key: &QueueKey, incarnation: Incarnation) {
+    pub(crate) fn mark_removal_pending(&self, key: &QueueKey, incarnation: Incarnation) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.removal_pending = true;
         }
     }
 
-    pub(super) fn removal_failed(&self, key: QueueKey, incarnation: Incarnation) {
+    pub(crate) fn removal_failed(&self, key: QueueKey, incarnation: Incarnation) {
         self.failed_removals.lock().push((key, incarnation));
     }
 
     /// Takes the failed removals that are still pending.
-    pub(super) fn take_failed_removals(&self) -> Vec<(QueueKey, Incarnation)> {
+    pub(crate) fn take_failed_removals(&self) -> Vec<(QueueKey, Incarnation)> {
         let mut failed = std::mem::take(&mut *self.failed_removals.lock());
         failed.retain(|(key, incarnation)| {
             self.shard(key).find(key, *incarnation).is_some_and(|queue| queue.removal_pending)
@@ -747,7 +752,7 @@ impl Queues {
     }
 
     /// All queues, with their incarnations.
-    pub(super) fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+    pub(crate) fn list(&self) -> Vec<(QueueKey, Incarnation)> {
         let mut queues = Vec::new();
         for shard in &self.shards {
             for (key, queue) in &shard.lock().queues {
@@ -757,7 +762,7 @@ impl Queues {
         queues
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().queues.len()).sum()
     }
 
@@ -782,7 +787,7 @@ impl Queues {
         }
     }
 
-    pub(super) fn nearly_full(&self) -> NearlyFull {
+    pub(crate) fn nearly_full(&self) -> NearlyFull {
         let (mut found, has_room) = (NearlyFull::default(), self.bursts.have_room());
         self.each_watched(|key, queue| {
             let usage = match self.limits.of(key).0 {
@@ -800,17 +805,17 @@ impl Queues {
         found
     }
 
-    pub(super) fn depth(&self, key: &QueueKey) -> u64 {
+    pub(crate) fn depth(&self, key: &QueueKey) -> u64 {
         self.shard(key).queues.get(key).map_or(0, |queue| queue.depth())
     }
 
     // === expired entries in full queues ===
 
-    pub(super) fn has_pending_expiry_scans(&self) -> bool {
+    pub(crate) fn has_pending_expiry_scans(&self) -> bool {
         !self.expiry_scans.lock().is_empty()
     }
 
-    pub(super) fn take_pending_expiry_scans(&self) -> Vec<(QueueKey, u64)> {
+    pub(crate) fn take_pending_expiry_scans(&self) -> Vec<(QueueKey, u64)> {
         let mut expiry_scans = std::mem::take(&mut *self.expiry_scans.lock());
         expiry_scans.sort_unstable_by_key(|(_, queue_number)| *queue_number);
         expiry_scans.dedup_by_key(|(_, queue_number)| *queue_number);
@@ -818,7 +823,7 @@ impl Queues {
     }
 
     /// The next cold entries and the chunks that contain them, or `None` if there are no more.
-    pub(super) fn cold_after(
+    pub(crate) fn cold_after(
         &self,
         key: &QueueKey,
         queue_number: u64,
@@ -831,7 +836,7 @@ impl Queues {
 
     /// Ends the scan of a full queue: calls [`Queue::expire`] with the expiry times of its cold
     /// entries.
-    pub(super) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
+    pub(crate) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
         let (QueueLimit::Messages(limit), _) = self.limits.of(key) else { return };
         self.update(key, queue_number, |queue| (queue.expire(cold, now_ms, limit), true));
     }
@@ -840,7 +845,7 @@ impl Queues {
 
     /// The non-empty queues of APPLICATION clients and groups, with their numbers. Omits the queues
     /// of integrations, which have their own age limit.
-    pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
+    pub(crate) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
         let mut backlogs = Vec::new();
         self.each_watched(|key, queue| {
             backlogs.extend(key.is_application().then(|| (key.clone(), queue.meta.number)));
@@ -851,7 +856,7 @@ impl Queues {
     }
 
     /// Like [`Self::cold_after`], but skips the entries that a connection has read or sent.
-    pub(super) fn unread_after(
+    pub(crate) fn unread_after(
         &self,
         key: &QueueKey,
         queue_number: u64,
@@ -862,27 +867,27 @@ impl Queues {
         queue.cold_page(after.max(queue.unread_from().saturating_sub(1)), APPLICATION_SCAN_PAGE)
     }
 
-    pub(super) fn remove_unread_expired(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
+    pub(crate) fn remove_unread_expired(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
         self.update(key, queue_number, |queue| (queue.remove_unread_expired(seqs), true));
     }
 
     // === checkpoints ===
 
-    pub(super) fn take_removed(&self) -> Vec<(QueueKey, u64)> {
+    pub(crate) fn take_removed(&self) -> Vec<(QueueKey, u64)> {
         std::mem::take(&mut *self.removed.lock())
     }
 
-    pub(super) fn take_final_losses(&self) -> Vec<QueueLosses> {
+    pub(crate) fn take_final_losses(&self) -> Vec<QueueLosses> {
         std::mem::take(&mut *self.final_losses.lock())
     }
 
-    pub(super) fn put_back_removed(&self, removed: Vec<(QueueKey, u64)>) {
+    pub(crate) fn put_back_removed(&self, removed: Vec<(QueueKey, u64)>) {
         self.removed.lock().extend(removed);
     }
 
     /// Marks some of the queues that recovery has changed for the next checkpoint. Returns whether
     /// those were the last.
-    pub(super) fn mark_recovered(&self) -> bool {
+    pub(crate) fn mark_recovered(&self) -> bool {
         let mut is_done = true;
         for shard in &self.shards {
             let QueueShard { queues, dirty, recovered, .. } = &mut *shard.lock();
@@ -900,7 +905,7 @@ impl Queues {
 
     /// Takes the keys of the queues that the next checkpoint must visit, either to store their
     /// changes or to evict their messages from memory.
-    pub(super) fn take_dirty(&self) -> Vec<QueueKey> {
+    pub(crate) fn take_dirty(&self) -> Vec<QueueKey> {
         let mut keys = Vec::new();
         for shard in &self.shards {
             keys.append(&mut shard.lock().dirty);
@@ -910,7 +915,7 @@ impl Queues {
 
     /// Changes the queue with this number, if it still exists. `change` returns its effect on the
     /// counters, and whether the next checkpoint must visit the queue.
-    pub(super) fn update(
+    pub(crate) fn update(
         &self,
         key: &QueueKey,
         queue_number: u64,

@@ -9,16 +9,16 @@ use std::ops::Range;
 
 use sluice_storage::{LogOffset, QueueKey};
 
-use super::queue::Queue;
+use crate::queue::Queue;
 
 /// The keys are that offset, and the queue's number. A removed queue stays listed until the log
 /// starts above its offset.
 #[derive(Debug, Default)]
-pub(super) struct PointerIndex(BTreeMap<(LogOffset, u64), QueueKey>);
+pub(crate) struct PointerIndex(BTreeMap<(LogOffset, u64), QueueKey>);
 
 impl PointerIndex {
     /// Notes that the queue may point to `offset`.
-    pub(super) fn lower(&mut self, key: &QueueKey, queue: &mut Queue, offset: LogOffset) {
+    pub(crate) fn lower(&mut self, key: &QueueKey, queue: &mut Queue, offset: LogOffset) {
         if offset < queue.indexed_at {
             self.0.remove(&(queue.indexed_at, queue.meta.number));
             self.0.insert((offset, queue.meta.number), key.clone());
@@ -27,7 +27,7 @@ impl PointerIndex {
     }
 
     /// Moves the first queue to `offset`, or removes it if that is `None`.
-    pub(super) fn raise_first(&mut self, queue: Option<&mut Queue>, offset: Option<LogOffset>) {
+    pub(crate) fn raise_first(&mut self, queue: Option<&mut Queue>, offset: Option<LogOffset>) {
         if let (Some((_, key)), Some(queue)) = (self.0.pop_first(), queue) {
             queue.indexed_at = LogOffset::MAX;
             self.lower(&key, queue, offset.unwrap_or(LogOffset::MAX));
@@ -35,13 +35,13 @@ impl PointerIndex {
     }
 
     /// The queues that are listed below `end`, with their numbers.
-    pub(super) fn below(&self, end: LogOffset) -> impl Iterator<Item = (&QueueKey, u64)> {
+    pub(crate) fn below(&self, end: LogOffset) -> impl Iterator<Item = (&QueueKey, u64)> {
         self.0.range(..(end, 0)).map(|((_, number), key)| (key, *number))
     }
 }
 
 /// The keys of the first and the last chunk of a queue that may point into this part of the log.
-pub(super) fn chunks_pointing_into(queue: &Queue, range: &Range<LogOffset>) -> Option<(u64, u64)> {
+pub(crate) fn chunks_pointing_into(queue: &Queue, range: &Range<LogOffset>) -> Option<(u64, u64)> {
     // The list of chunks does not tell where the last one ends.
     let highest = queue.meta.last_sources.iter().map(|source| source.position.offset).max();
     if highest.is_some_and(|highest| highest < range.start) {

@@ -18,12 +18,12 @@ use self::queues::QueueSurvey;
 use self::report::Report;
 use self::state::SalvagedState;
 use crate::backup::{has_unfinished_restore, unmovable_part};
-use crate::check::{check_log, check_log_completes, replay_from};
+use crate::database::records::Checkpoint;
+use crate::database::state_files::StateFiles;
+use crate::database::state_files::files::io_error;
+use crate::folder::check::{check_log, check_log_completes, replay_from};
+use crate::folder::format_file;
 use crate::format::rows_frame;
-use crate::format_file;
-use crate::records::Checkpoint;
-use crate::state_files::StateFiles;
-use crate::state_files::files::io_error;
 use crate::wal::{FolderLock, FrameKind, LogLoss, LogPlan, RealDisk, SalvagedLog};
 
 /// A planned repair. The data folder stays locked until it is applied or dropped.

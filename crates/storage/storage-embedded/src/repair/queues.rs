@@ -9,16 +9,15 @@ use sluice_storage_io::{Space, WriteBatch};
 
 use super::report::Report;
 use super::state::SalvagedState;
-use crate::chunk_entry::MessageLocation;
+use crate::chunks::entry::MessageLocation;
 use crate::chunks::{Chunk, visit_chunk};
+use crate::database::long_keys;
+use crate::database::records::{chunk_first_seq, chunk_list_key};
+use crate::database::relocated::relocated_offset;
 use crate::format::{key_bytes, read_key};
 use crate::history::notes;
-use crate::long_keys;
-use crate::queue_meta::QueueMeta;
-use crate::records::{
-    chunk_first_seq, chunk_list_key, chunk_list_record, has_short_list, queue_record, read_queue,
-};
-use crate::relocated::relocated_offset;
+use crate::queue::meta::QueueMeta;
+use crate::queue::records::{chunk_list_record, has_short_list, queue_record, read_queue};
 use crate::wal::SalvagedLog;
 
 #[derive(Default)]

@@ -11,9 +11,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::database::state_files::files::if_exists;
+use crate::folder::unfinished_repair::{REPAIRED, REPORT};
 use crate::private_folders;
-use crate::state_files::files::if_exists;
-use crate::unfinished_repair::{REPAIRED, REPORT};
 
 const REPAIRING: &str = "repairing";
 const NEW: &str = "new";

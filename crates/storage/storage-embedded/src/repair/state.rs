@@ -7,13 +7,13 @@ use sluice_storage::{LogOffset, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::report::Report;
-use crate::checkpoint::BATCH_BYTES;
-use crate::fjall_database::FjallDatabase;
+use crate::database::BATCH_BYTES;
+use crate::database::fjall_database::FjallDatabase;
+use crate::database::keyspaces::{KEYSPACES, keyspace_name};
+use crate::database::records::{CHECKPOINT_KEY, Checkpoint, read_row, row_record};
+use crate::database::state_files::{FileDamage, LostRows, StateFiles, VisitRow};
 use crate::format::read_durable_rows;
 use crate::history::notes;
-use crate::keyspaces::{KEYSPACES, keyspace_name};
-use crate::records::{CHECKPOINT_KEY, Checkpoint, read_row, row_record};
-use crate::state_files::{FileDamage, LostRows, StateFiles, VisitRow};
 use crate::tables::ROUTING_TABLES;
 use crate::wal::SalvagedLog;
 

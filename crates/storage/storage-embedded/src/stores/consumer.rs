@@ -10,17 +10,17 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
-use super::checkpoint::Checkpointer;
-use super::cold_read::{LastFrame, MessageReader};
-use super::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
-use super::driver::Driver;
-use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
-use super::history::recorder::Recorder;
-use super::links::{Link, is_still_queued};
-use super::log_items::log_item;
-use super::settings::EmbeddedSettings;
-use super::tables::Tables;
-use super::wal::FrameKind;
+use crate::checkpoint::Checkpointer;
+use crate::chunks::cold_read::{LastFrame, MessageReader};
+use crate::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
+use crate::driver::Driver;
+use crate::format::{read_addressed_frame, read_rows, read_unsynced_flag};
+use crate::history::recorder::Recorder;
+use crate::links::{Link, is_still_queued};
+use crate::log_items::log_item;
+use crate::settings::EmbeddedSettings;
+use crate::tables::Tables;
+use crate::wal::FrameKind;
 
 /// While the dispatcher is caught up with the log, its state is encoded on every commit if it has
 /// at most this size. A larger state is encoded less often, to limit the time spent on it.
@@ -31,17 +31,17 @@ const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
 const STATE_PART_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct Consumer {
-    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
-    pub(super) engine: Arc<Checkpointer>,
+pub(crate) struct Consumer {
+    pub(crate) consumer_buffer: Arc<ConsumerBuffer>,
+    pub(crate) engine: Arc<Checkpointer>,
     /// While the consumer is behind: the frame to which the last link has led.
-    pub(super) last_original: LastFrame,
-    pub(super) tables: Arc<Tables>,
-    pub(super) recorder: Arc<Recorder>,
-    pub(super) driver: Driver,
+    pub(crate) last_original: LastFrame,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) driver: Driver,
     /// The size of the dispatcher's state when it was last encoded.
-    pub(super) state_len: usize,
-    pub(super) state_encoded_at: Instant,
+    pub(crate) state_len: usize,
+    pub(crate) state_encoded_at: Instant,
 }
 
 /// A batch that is read from the log files, because the consumer buffer no longer has it in memory.

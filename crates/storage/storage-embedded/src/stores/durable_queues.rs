@@ -14,19 +14,19 @@ use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
 
-use super::checkpoint::{CheckpointKind, Checkpointer};
-use super::checkpoint_trigger::CheckpointTrigger;
-use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
-use super::damage::Damage;
-use super::driver::Driver;
-use super::format::{id_range_frame, pubrec_frame, queue_frame};
-use super::queue_log::{log_range, submit_removal};
-use super::queues::{PagePlan, Queues};
-use super::wal::{Frame, FrameKind, Wal};
+use crate::checkpoint::trigger::CheckpointTrigger;
+use crate::checkpoint::{CheckpointKind, Checkpointer};
+use crate::chunks::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
+use crate::damage::Damage;
+use crate::driver::Driver;
+use crate::format::{id_range_frame, pubrec_frame, queue_frame};
+use crate::queues::log::{log_range, submit_removal};
+use crate::queues::{PagePlan, Queues};
+use crate::wal::{Frame, FrameKind, Wal};
 
 /// How many pages are read from disk at the same time. Further clients wait. Each read needs a
 /// thread and memory for about two pages.
-pub(super) const PAGE_READS: usize = 4;
+pub(crate) const PAGE_READS: usize = 4;
 /// How many times a page is read again before missing entries count as lost.
 const REREADS: usize = 2;
 /// The page size for finding the messages that are older than an integration's age limit.
@@ -38,17 +38,17 @@ const AGE_PAGE_BYTES: usize = 1 << 20;
 const ALL_SENT: u64 = u64::MAX;
 
 #[derive(Debug)]
-pub(super) struct EmbeddedQueues {
-    pub(super) queues: Arc<Queues>,
-    pub(super) wal: Wal,
-    pub(super) database: Arc<dyn Database>,
-    pub(super) driver: Driver,
-    pub(super) checkpointer: Arc<Checkpointer>,
-    pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
+pub(crate) struct EmbeddedQueues {
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) wal: Wal,
+    pub(crate) database: Arc<dyn Database>,
+    pub(crate) driver: Driver,
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) checkpoint_trigger: Arc<CheckpointTrigger>,
     /// Limits the reads from disk to [`PAGE_READS`].
-    pub(super) reads: Semaphore,
-    pub(super) damage: Arc<Damage>,
-    pub(super) shared_frames: Arc<SharedFrames>,
+    pub(crate) reads: Semaphore,
+    pub(crate) damage: Arc<Damage>,
+    pub(crate) shared_frames: Arc<SharedFrames>,
 }
 
 impl EmbeddedQueues {

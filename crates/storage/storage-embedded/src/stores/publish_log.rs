@@ -13,36 +13,36 @@ use sluice_storage::{
 };
 use tokio::time::Instant;
 
-use super::checkpoint::Checkpointer;
 use super::consumer::Consumer;
-use super::consumer_buffer::ConsumerBuffer;
-use super::damage::Damage;
-use super::driver::Driver;
-use super::format::addressed_frame;
-use super::history::recorder::Recorder;
-use super::tables::Tables;
-use super::wal::{Decoded, Frame, FrameKind, Wal};
+use crate::checkpoint::Checkpointer;
+use crate::consumer_buffer::ConsumerBuffer;
+use crate::damage::Damage;
+use crate::driver::Driver;
+use crate::format::addressed_frame;
+use crate::history::recorder::Recorder;
+use crate::tables::Tables;
+use crate::wal::{Decoded, Frame, FrameKind, Wal};
 
 /// The decisions about which member of a shared group receives a message, each with the log
 /// position of that member's copy.
-pub(super) type GroupDecisions = Vec<(Position, DecisionKey)>;
+pub(crate) type GroupDecisions = Vec<(Position, DecisionKey)>;
 
 #[derive(Debug)]
-pub(super) struct EmbeddedLog {
-    pub(super) engine: Arc<Checkpointer>,
-    pub(super) wal: Wal,
-    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
-    pub(super) tables: Arc<Tables>,
-    pub(super) recorder: Arc<Recorder>,
-    pub(super) driver: Driver,
+pub(crate) struct EmbeddedLog {
+    pub(crate) engine: Arc<Checkpointer>,
+    pub(crate) wal: Wal,
+    pub(crate) consumer_buffer: Arc<ConsumerBuffer>,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) driver: Driver,
     /// All frames below this log offset have been applied to the tables and queues in memory.
-    pub(super) applied: Arc<AtomicLogOffset>,
+    pub(crate) applied: Arc<AtomicLogOffset>,
     /// The decisions that recovery found in the log. They are passed to the dispatcher when it
     /// opens its consumer.
-    pub(super) decided: Mutex<GroupDecisions>,
+    pub(crate) decided: Mutex<GroupDecisions>,
     /// The error message of the last checkpoint, if it failed.
-    pub(super) problem: Arc<Mutex<Option<String>>>,
-    pub(super) damage: Arc<Damage>,
+    pub(crate) problem: Arc<Mutex<Option<String>>>,
+    pub(crate) damage: Arc<Damage>,
 }
 
 impl PublishLog for EmbeddedLog {

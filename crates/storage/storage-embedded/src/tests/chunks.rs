@@ -8,7 +8,7 @@ use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{GroupId, LogOffset, SeqSet};
 
-use crate::chunk_entry::{ChunkEntry, MessageLocation};
+use crate::chunks::entry::{ChunkEntry, MessageLocation};
 use crate::chunks::{Chunks, PageSources, visit_chunk};
 
 /// An entry whose fields vary with `seq`, so that the entries cover every encoding.

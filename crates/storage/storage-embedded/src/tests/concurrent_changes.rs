@@ -18,7 +18,7 @@ use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, entries, settings};
 use crate::format::queue_frame;
-use crate::queue_log::log_range;
+use crate::queues::log::log_range;
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
 use crate::wal::{Frame, FrameKind};

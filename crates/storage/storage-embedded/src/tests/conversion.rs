@@ -9,11 +9,12 @@ use sluice_storage_testing::contract::{batch_of, device_queue};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, settings};
-use crate::conversion::{convert_as_version_1, convert_queues};
+use crate::chunks::version_1::{VERSION, read_entry};
+use crate::database::records::chunk_key;
 use crate::format::key_bytes;
+use crate::queue::records::read_queue;
 use crate::queues::Queues;
-use crate::records::{chunk_key, read_queue};
-use crate::version_1::{VERSION, read_entry};
+use crate::queues::conversion::{convert_as_version_1, convert_queues};
 
 const QUEUE_NUMBER: u64 = 7;
 /// The entries fill more than two batches.

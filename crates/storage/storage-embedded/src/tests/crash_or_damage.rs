@@ -10,9 +10,9 @@ use tempfile::TempDir;
 
 use super::sample_folder::{Files, Node, read_files, write_files};
 use crate::Repair;
-use crate::check::CheckedFolder;
-use crate::records::{CHECKPOINT_KEY, row_record};
-use crate::relocated::relocated_key;
+use crate::database::records::{CHECKPOINT_KEY, row_record};
+use crate::database::relocated::relocated_key;
+use crate::folder::check::CheckedFolder;
 
 const JOURNAL: &str = "state/0.jnl";
 

@@ -12,7 +12,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_q
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
-use crate::records::{CHECKPOINT_KEY, chunk_key};
+use crate::database::records::{CHECKPOINT_KEY, chunk_key};
 use crate::{Embedded, EmbeddedSettings};
 
 /// The number of bytes before the first frame of a segment file.

@@ -13,8 +13,8 @@ use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::damage::DAMAGE_COUNTER_LOCK;
 use super::sample_folder::{Contents, Ending, Files, Node, Sample, read_files, write_files};
-use crate::check::CheckedFolder;
-use crate::keyspaces::KEYSPACES;
+use crate::database::keyspaces::KEYSPACES;
+use crate::folder::check::CheckedFolder;
 use crate::repair::replace::remaining_moves;
 use crate::repair::report::Report;
 use crate::{BackupReader, Repair, parse_as_state_files};

@@ -14,7 +14,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_q
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::chunks::visit_chunk;
-use crate::records::chunk_first_seq;
+use crate::database::records::chunk_first_seq;
 use crate::{BackupReader, Embedded, EmbeddedSettings};
 
 pub(super) struct Harness {

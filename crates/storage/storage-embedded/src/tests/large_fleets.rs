@@ -5,8 +5,8 @@ use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{FIRST, device_queue};
 
 use super::harness::{Harness, settings};
+use crate::queue::records::read_queue;
 use crate::queues::RECOVERED_PER_CHECKPOINT;
-use crate::records::read_queue;
 
 fn fleet(size: usize) -> Vec<QueueKey> {
     (0..size).map(|number| device_queue(&format!("device-{number}"))).collect()

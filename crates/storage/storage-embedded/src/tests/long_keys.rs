@@ -10,7 +10,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use tempfile::TempDir;
 
 use super::harness::settings;
-use crate::fjall_database::FjallDatabase;
+use crate::database::fjall_database::FjallDatabase;
 use crate::format::key_bytes;
 use crate::{BackupReader, Embedded};
 

@@ -25,8 +25,9 @@ use sluice_storage_testing::simulated::{MemoryDatabase, Random, SimDisk};
 use super::harness::{entries, settings};
 use crate::Embedded;
 use crate::checkpoint::CheckpointKind;
-use crate::queue_log::log_range;
-use crate::records::{chunk_key, chunk_list_key, read_chunk_list, read_queue};
+use crate::database::records::{chunk_key, chunk_list_key};
+use crate::queue::records::{read_chunk_list, read_queue};
+use crate::queues::log::log_range;
 
 const SEEDS: u64 = 5;
 const CHECKPOINTS: u64 = 36;

@@ -9,7 +9,7 @@ use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{FIRST, device_queue, text};
 
 use super::harness::{Harness, entries, numbers, settings};
-use crate::queue_log::log_range;
+use crate::queues::log::log_range;
 
 const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;

@@ -12,7 +12,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use sluice_storage_testing::simulated::SimDisk;
 
 use super::harness::Harness;
-use crate::fjall_database::FjallDatabase;
+use crate::database::fjall_database::FjallDatabase;
 use crate::{Embedded, EmbeddedSettings};
 
 const DISK_BYTES: u64 = 24 << 20;

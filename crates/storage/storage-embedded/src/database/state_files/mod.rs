@@ -31,9 +31,9 @@ use self::batch::Change;
 use self::files::{numbered_files, read_file};
 use self::journal::Journal;
 use self::keyspace::KeyspaceFiles;
-use crate::keyspaces::{KEYSPACES, space_of};
-use crate::records::{CHECKPOINT_KEY, Checkpoint};
-use crate::relocated::relocated_offset;
+use crate::database::keyspaces::{KEYSPACES, space_of};
+use crate::database::records::{CHECKPOINT_KEY, Checkpoint};
+use crate::database::relocated::relocated_offset;
 
 pub(crate) use self::keyspace::FileDamage;
 pub(crate) use self::table::LostRows;
