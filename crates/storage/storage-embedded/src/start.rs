@@ -18,7 +18,6 @@ use tokio::time::Instant;
 
 use super::applier::{FrameApplier, replay, replay_history};
 use super::backup::finish_restore;
-use super::checkpoint::retention::RetentionProgress;
 use super::checkpoint::trigger::CheckpointDelays;
 use super::checkpoint::{CheckpointKind, CheckpointProgress, Checkpointer};
 use super::chunks::Chunk;
@@ -146,20 +145,9 @@ fn start(
     recorder.resume(&wal, committed);
     let consumer_buffer =
         Arc::new(ConsumerBuffer::new(settings.clone(), wal.incarnation(), committed, state, end));
-    let synced = Instant::now();
-    let synced_to = checkpoint.applied;
     let replay_from = replay_from(&checkpoint);
-    let retention = RetentionProgress::new(replay_from, database.bytes(Space::Relocated));
-    let progress = CheckpointProgress {
-        last: checkpoint,
-        synced,
-        synced_to,
-        unsynced: false,
-        retention,
-        is_unfinished: false,
-        scanned: Instant::now(),
-        count_due: Instant::now(),
-    };
+    let progress =
+        CheckpointProgress::new(checkpoint, replay_from, database.bytes(Space::Relocated));
     let checkpointer = Arc::new(Checkpointer {
         saver: Saver::new(&recorder, &database, queues.tenants()),
         recorder,
@@ -174,13 +162,12 @@ fn start(
         problem: Arc::new(Mutex::new(None)),
         damage: Arc::default(),
         sync_every: settings.sync_every,
-        max_log_bytes: settings.max_log_bytes,
         progress: Mutex::new(progress),
     });
     for lost in wal.lost_tails() {
         remove_lost_qos_0_entries(&checkpointer, lost)?;
     }
-    checkpointer.report_damaged_segments();
+    checkpointer.pointers().report_damaged_segments();
     let stores = create_stores(&checkpointer, driver, &settings, decided);
     wal.start(Box::new(frame_applier(&checkpointer)), driver)?;
     let checkpoints = write_checkpoints(Arc::clone(&checkpointer), settings.checkpoint_every);

@@ -202,7 +202,7 @@ impl Backup {
         next: Option<&SegmentInfo>,
     ) -> Result<(), BackupError> {
         let checkpointer = &self.source.checkpointer;
-        if checkpointer.may_point_into(&(segment.base..segment.end))
+        if checkpointer.pointers().may_point_into(&(segment.base..segment.end))
             && let Err(StorageError::Damaged(problem)) =
                 checkpointer.wal.check_segment(segment, next, segment.base)
         {

@@ -5,21 +5,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sluice_storage::{StorageError, Table};
-use sluice_storage_io::Space;
+use sluice_storage_io::{Database, Space};
 use tokio::time::Instant;
 
-use super::Checkpointer;
-use super::retention::RetentionProgress;
-use crate::settings::MAX_COMPACTION_BYTES;
+use crate::settings::{EmbeddedSettings, MAX_COMPACTION_BYTES};
+use crate::wal::Wal;
 
 /// While the disk is full, a space that has changed is compacted at this interval.
 const FULL_DISK_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(crate) type CompactedSizes = BTreeMap<Space, CompactedSize>;
+#[derive(Debug, Default)]
+pub(super) struct DatabaseSize {
+    compacted: BTreeMap<Space, CompactedSize>,
+}
 
 /// The result of the last compaction of a space.
 #[derive(Debug, Default)]
-pub(crate) struct CompactedSize {
+struct CompactedSize {
     bytes: u64,
     /// The part of `bytes` that may still be needed.
     live_bytes: u64,
@@ -31,22 +33,26 @@ fn spaces() -> impl Iterator<Item = Space> {
     others.into_iter().chain(Table::ALL.map(Space::Table))
 }
 
-impl Checkpointer {
+impl DatabaseSize {
     /// Frees the space of old data, and tells the log how much room the next compaction may need.
-    pub(crate) fn shrink_database(
-        &self,
-        retention: &mut RetentionProgress,
+    /// `relocated_bytes` is an upper bound for the relocated messages that are still needed.
+    pub(super) fn shrink(
+        &mut self,
+        database: &dyn Database,
+        wal: &Wal,
+        settings: &EmbeddedSettings,
+        relocated_bytes: Option<u64>,
     ) -> Result<(), StorageError> {
-        let (settings, reserve) = (self.settings(), self.wal.reserve());
+        let reserve = wal.reserve();
         let max_journal_bytes = if reserve.is_reached() { 0 } else { settings.max_journal_bytes };
-        self.database.trim_journal(max_journal_bytes)?;
+        database.trim_journal(max_journal_bytes)?;
         let mut largest = 0;
         for space in spaces() {
-            let mut bytes = self.database.bytes(space);
+            let mut bytes = database.bytes(space);
             // Deleted messages add nothing to the size, so only a sweep can tell how much is left.
-            let swept = retention.relocated_bytes().filter(|_| space == Space::Relocated);
+            let swept = relocated_bytes.filter(|_| space == Space::Relocated);
             let max_live_bytes = swept.map_or(bytes, |swept| swept.min(bytes));
-            let compacted = retention.compacted.entry(space).or_default();
+            let compacted = self.compacted.entry(space).or_default();
             compacted.live_bytes = max_live_bytes.min(compacted.live_bytes);
             // Waiting until the size has doubled limits how often a row is rewritten.
             let has_doubled = settings
@@ -63,8 +69,8 @@ impl Checkpointer {
             let is_due = has_doubled || is_crowded || may_free_disk;
             if is_due && max_live_bytes <= MAX_COMPACTION_BYTES && reserve.has_free(max_live_bytes)
             {
-                self.database.compact(space)?;
-                bytes = self.database.bytes(space);
+                database.compact(space)?;
+                bytes = database.bytes(space);
                 *compacted = CompactedSize { bytes, live_bytes: bytes, at: Some(Instant::now()) };
             }
             largest = largest.max(bytes);

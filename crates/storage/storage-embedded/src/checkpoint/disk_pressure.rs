@@ -23,13 +23,13 @@ const MIN_FRACTION: u64 = 16;
 static DROP_LOG: Throttle = Throttle::per_minute();
 
 /// Whether a sweep must measure the queues, if they may have this many bytes.
-pub(crate) fn needs_sizes(queues: &Queues, bytes: u64, max_bytes: u64) -> bool {
+pub(super) fn needs_sizes(queues: &Queues, bytes: u64, max_bytes: u64) -> bool {
     bytes > max_bytes || is_nearly_full(bytes, max_bytes) && queues.tenants().has_tenants()
 }
 
 /// The relocated messages of each queue and tenant.
 #[derive(Debug, Default)]
-pub(crate) struct QueueSizes {
+pub(super) struct QueueSizes {
     /// By the queue's number.
     queues: BTreeMap<u64, QueueSize>,
     /// A message counts once in a tenant's total, because it is stored once for all queues.
@@ -49,7 +49,7 @@ struct QueueSize {
 }
 
 impl QueueSizes {
-    pub(crate) fn add(
+    pub(super) fn add(
         &mut self,
         queues: &Queues,
         (key, queue_number): (&QueueKey, u64),
@@ -71,13 +71,13 @@ impl QueueSizes {
     }
 
     /// No later call of [`Self::add`] has a message of an earlier one.
-    pub(crate) fn end_step(&mut self) {
+    pub(super) fn end_step(&mut self) {
         self.counted.clear();
     }
 
     /// Reports whether queues will soon give way. If so, it returns the sizes for
     /// [`Self::have_shrunk`].
-    pub(crate) fn warn(self, queues: &Queues, total_bytes: u64, max_bytes: u64) -> Option<Self> {
+    pub(super) fn warn(self, queues: &Queues, total_bytes: u64, max_bytes: u64) -> Option<Self> {
         let shortage = Shortage::of(&self.tenants, total_bytes, max_bytes)
             .filter(|_| queues.tenants().has_tenants());
         let sizes = shortage.is_some().then_some(self);
@@ -86,7 +86,7 @@ impl QueueSizes {
     }
 
     /// Whether an eighth of these messages has left the queues.
-    pub(crate) fn have_shrunk(&self, queues: &Queues) -> bool {
+    pub(super) fn have_shrunk(&self, queues: &Queues) -> bool {
         let (mut before, mut now) = (0, 0);
         for (number, size) in &self.queues {
             let shard = queues.shard(&size.key);
@@ -99,7 +99,7 @@ impl QueueSizes {
     }
 
     /// Returns whether any queue has dropped messages.
-    pub(crate) fn shrink(&self, queues: &Queues, total_bytes: u64, max_bytes: u64) -> bool {
+    pub(super) fn shrink(&self, queues: &Queues, total_bytes: u64, max_bytes: u64) -> bool {
         if total_bytes <= max_bytes {
             return false;
         }

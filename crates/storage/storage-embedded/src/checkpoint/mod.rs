@@ -7,12 +7,21 @@
 //! dispatcher routes messages again after a crash, the queue skips those that it already contains.
 //!
 //! The module `queue` explains the terms *chunk* and *cold entry*.
+//!
+//! | module | job |
+//! |---|---|
+//! | `trigger` | decides when the next checkpoint begins |
+//! | `pointers` | finds the messages in the log that queues need |
+//! | `retention`, `unused_segments` | free the segments of the log |
+//! | `log_hold` | keeps the segments that a backup needs |
+//! | `disk_pressure`, `tenant_usage` | shorten queues that exceed the volume or a quota |
+//! | `database_size` | compacts the database |
 
 mod database_size;
 mod disk_pressure;
 pub(crate) mod log_hold;
 mod pointers;
-pub(crate) mod retention;
+mod retention;
 mod tenant_usage;
 pub(crate) mod trigger;
 mod unused_segments;
@@ -29,7 +38,9 @@ use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use self::retention::RetentionProgress;
+use self::database_size::DatabaseSize;
+use self::pointers::Pointers;
+use self::retention::{Retention, RetentionProgress};
 use self::trigger::CheckpointTrigger;
 use crate::chunks::cold_read::{PageRequest, entries};
 use crate::chunks::{Chunk, PageSources};
@@ -42,8 +53,8 @@ use crate::history::recorder::Recorder;
 use crate::history::saver::Saver;
 use crate::links::Links;
 use crate::queue::Queue;
-use crate::queue::meta::{ChunkChanges, Evict, Expiry, QueueMeta};
-use crate::queue::records::{chunk_list_record, has_short_list, queue_record, read_queue};
+use crate::queue::meta::{ChunkChanges, Evict, Expiry};
+use crate::queue::records::{chunk_list_record, has_short_list, queue_record, stored_queue};
 use crate::queues::log::{log_range, submit_removal};
 use crate::queues::{QueueShard, Queues};
 use crate::settings::EmbeddedSettings;
@@ -85,9 +96,6 @@ pub(crate) struct Checkpointer {
     pub(crate) problem: Arc<Mutex<Option<String>>>,
     pub(crate) damage: Arc<Damage>,
     pub(crate) sync_every: Duration,
-    /// If the log is larger than this, its oldest segments are removed. Messages that queues still
-    /// need are first copied into the database.
-    pub(crate) max_log_bytes: u64,
     pub(crate) progress: Mutex<CheckpointProgress>,
 }
 
@@ -96,18 +104,37 @@ pub(crate) struct Checkpointer {
 pub(crate) struct CheckpointProgress {
     pub(crate) last: Checkpoint,
     /// When the database was last synced.
-    pub(crate) synced: Instant,
+    synced: Instant,
     /// The synced database covers the log up to this offset.
-    pub(crate) synced_to: LogOffset,
+    synced_to: LogOffset,
     /// The database has changed since the last sync.
-    pub(crate) unsynced: bool,
+    unsynced: bool,
     pub(crate) retention: RetentionProgress,
+    database_size: DatabaseSize,
     /// When the last scan of the APPLICATION queues for expired entries ended.
-    pub(crate) scanned: Instant,
+    scanned: Instant,
     /// When the queues of tenants are counted next.
-    pub(crate) count_due: Instant,
+    count_due: Instant,
     /// Set while a checkpoint runs. It stays set if the checkpoint panics.
-    pub(crate) is_unfinished: bool,
+    is_unfinished: bool,
+}
+
+impl CheckpointProgress {
+    /// `last` must be synced. It covers the log below `replay_from`.
+    pub(crate) fn new(last: Checkpoint, replay_from: LogOffset, relocated_bytes: u64) -> Self {
+        let now = Instant::now();
+        Self {
+            synced: now,
+            synced_to: last.applied,
+            last,
+            unsynced: false,
+            retention: RetentionProgress::new(replay_from, relocated_bytes),
+            database_size: DatabaseSize::default(),
+            scanned: now,
+            count_due: now,
+            is_unfinished: false,
+        }
+    }
 }
 
 const PANIC_PROBLEM: &str = "a checkpoint has crashed; restart the node";
@@ -137,6 +164,30 @@ struct WrittenQueue {
 impl Checkpointer {
     pub(crate) fn settings(&self) -> &EmbeddedSettings {
         &self.consumer_buffer.settings
+    }
+
+    pub(crate) fn pointers(&self) -> Pointers<'_> {
+        Pointers {
+            wal: &self.wal,
+            database: &*self.database,
+            queues: &self.queues,
+            links: &self.links,
+            damage: &self.damage,
+        }
+    }
+
+    fn retention(&self) -> Retention<'_> {
+        Retention {
+            pointers: self.pointers(),
+            wal: &self.wal,
+            database: &*self.database,
+            queues: &self.queues,
+            links: &self.links,
+            damage: &self.damage,
+            recorder: &self.recorder,
+            settings: self.settings(),
+            checkpoint_trigger: &self.checkpoint_trigger,
+        }
     }
 
     /// Writes one checkpoint. Sets `problem` if it fails, and clears it if it succeeds.
@@ -250,9 +301,10 @@ impl Checkpointer {
             progress.retention.checkpointed_below = applied.min(committed);
             self.links.release_below(applied.min(committed));
         }
-        self.remove_segments(&mut progress.retention, must_sync)?;
+        self.retention().remove_segments(&mut progress.retention, must_sync)?;
         self.saver.maintain(&self.tables, applied)?;
-        self.shrink_database(&mut progress.retention)
+        let relocated_bytes = progress.retention.relocated_bytes();
+        progress.database_size.shrink(&*self.database, &self.wal, self.settings(), relocated_bytes)
     }
 
     /// Writes the changed rows of all tables except [`ROUTING_TABLES`].
@@ -430,17 +482,6 @@ impl Checkpointer {
         deleted
     }
 
-    /// The queue as the database has it, unless the record belongs to another one with this key.
-    pub(crate) fn stored_queue(
-        &self,
-        key: &QueueKey,
-        number: u64,
-    ) -> Result<Option<QueueMeta>, StorageError> {
-        let record = self.database.get(Space::Queues, &key_bytes(key))?;
-        let stored = record.as_deref().map(read_queue).transpose()?;
-        Ok(stored.map(|(meta, _)| meta).filter(|meta| meta.number == number))
-    }
-
     fn delete_queue(&self, key: &QueueKey, number: u64) -> Result<(), StorageError> {
         let mut changes = WriteBatch::default();
         let to = chunk_key(number + 1, 0);
@@ -451,7 +492,7 @@ impl Checkpointer {
         // Startup fails if a queue record remains without its list of chunks. So delete the record
         // too, unless it already belongs to a new queue with the same key. If the new queue was
         // opened too late for this checkpoint, recovery opens it again from the log.
-        if self.stored_queue(key, number)?.is_some() {
+        if stored_queue(&*self.database, key, number)?.is_some() {
             changes.delete(Space::Queues, key_bytes(key));
         }
         self.database.commit(changes)

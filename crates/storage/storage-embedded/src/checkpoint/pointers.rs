@@ -4,18 +4,36 @@ use std::ops::{ControlFlow, Range};
 
 use ahash::AHashSet;
 use sluice_storage::{LogOffset, QueueKey, StorageError};
+use sluice_storage_io::Database;
 
-use super::Checkpointer;
 use crate::chunks::cold_read::visit_stored_chunks;
 use crate::chunks::entry::{ChunkEntry, MessageLocation};
+use crate::damage::Damage;
+use crate::links::Links;
 use crate::queue::Queue;
-use crate::queues::QueueShard;
+use crate::queue::records::stored_queue;
 use crate::queues::pointer_index::chunks_pointing_into;
+use crate::queues::{QueueShard, Queues};
+use crate::wal::Wal;
 
-impl Checkpointer {
+pub(crate) struct Pointers<'a> {
+    pub(super) wal: &'a Wal,
+    pub(super) database: &'a dyn Database,
+    pub(super) queues: &'a Queues,
+    pub(super) links: &'a Links,
+    pub(super) damage: &'a Damage,
+}
+
+impl Pointers<'_> {
     pub(crate) fn may_point_into(&self, range: &Range<LogOffset>) -> bool {
         self.visit_candidates(range, |_, _, _| ControlFlow::Break(())).is_break()
             || !self.links.pinned(range).is_empty()
+    }
+
+    /// Reports segments that were found damaged at startup, if queues need them.
+    pub(crate) fn report_damaged_segments(&self) {
+        let needed = self.wal.damage().iter().filter(|part| self.may_point_into(&part.offsets));
+        needed.for_each(|part| self.damage.report(&part.problem));
     }
 
     /// Visits the queues that may point into this part of the log, with the keys of those chunks.
@@ -43,7 +61,7 @@ impl Checkpointer {
 
     /// Raises the queues in the index that are listed below the start of the log. All entries that
     /// the index knows must be in the database.
-    pub(crate) fn update_pointer_index(&self) -> Result<(), StorageError> {
+    pub(super) fn update_pointer_index(&self) -> Result<(), StorageError> {
         let rest = self.wal.first()..LogOffset::MAX;
         for shard in self.queues.shards() {
             loop {
@@ -78,14 +96,14 @@ impl Checkpointer {
             }
             Ok(next.is_none())
         };
-        visit_stored_chunks(&*self.database, number, chunks, &mut damage, &mut visit)?;
+        visit_stored_chunks(self.database, number, chunks, &mut damage, &mut visit)?;
         Ok(if damage.is_empty() { next } else { Some(from) })
     }
 
     /// The messages in this part of the log that queues point to, as log offset and index in the
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
     /// because a crash would restore them, and the messages that links have pinned.
-    pub(crate) fn needed_messages(
+    pub(super) fn needed_messages(
         &self,
         range: &Range<LogOffset>,
     ) -> Result<Vec<(LogOffset, u32)>, StorageError> {
@@ -97,7 +115,7 @@ impl Checkpointer {
     }
 
     /// Visits the same messages as [`Self::needed_messages`], in any order, and some repeatedly.
-    pub(crate) fn visit_needed(
+    pub(super) fn visit_needed(
         &self,
         range: &Range<LogOffset>,
         mut visit: impl FnMut((LogOffset, u32)),
@@ -109,7 +127,7 @@ impl Checkpointer {
 
     /// Visits the stored entries that point into this part of the log. Each comes with the key and
     /// the number of its queue, and with its sequence number.
-    pub(crate) fn visit_pointers(
+    pub(super) fn visit_pointers(
         &self,
         range: &Range<LogOffset>,
         mut visit: impl FnMut(&QueueKey, u64, u64, (LogOffset, u32)),
@@ -123,24 +141,17 @@ impl Checkpointer {
         let mut damage = Vec::new();
         for (key, number, chunks, floor, has_gaps) in queues {
             // One unacknowledged entry must not keep the messages of all others in its chunk.
-            let stored = has_gaps.then(|| self.stored_queue(&key, number)).transpose()?.flatten();
-            visit_stored_chunks(
-                &*self.database,
-                number,
-                chunks,
-                &mut damage,
-                &mut |seq, entry| {
-                    if let Some((offset, index)) = entry.stored_at()
-                        && range.contains(&offset)
-                        && stored
-                            .as_ref()
-                            .map_or(seq >= floor, |stored| stored.unacked.contains(seq))
-                    {
-                        visit(&key, number, seq, (offset, index));
-                    }
-                    Ok(true)
-                },
-            )?;
+            let stored =
+                has_gaps.then(|| stored_queue(self.database, &key, number)).transpose()?.flatten();
+            visit_stored_chunks(self.database, number, chunks, &mut damage, &mut |seq, entry| {
+                if let Some((offset, index)) = entry.stored_at()
+                    && range.contains(&offset)
+                    && stored.as_ref().map_or(seq >= floor, |stored| stored.unacked.contains(seq))
+                {
+                    visit(&key, number, seq, (offset, index));
+                }
+                Ok(true)
+            })?;
         }
         // Only report the damaged chunks. A queue counts their entries as dropped when it tries to
         // read them.

@@ -14,20 +14,25 @@ use std::sync::{Arc, Weak};
 
 use ahash::AHashMap;
 use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
-use sluice_storage_io::{Space, WriteBatch};
+use sluice_storage_io::{Database, Space, WriteBatch};
 use tokio::time::Instant;
 
-use super::Checkpointer;
-use super::database_size::CompactedSizes;
 use super::disk_pressure::{QueueSizes, needs_sizes};
 use super::log_hold::LogHold;
+use super::pointers::Pointers;
+use super::trigger::CheckpointTrigger;
+use super::unused_segments::empty_unused_segments;
 use crate::chunks::cold_read::MessageReader;
+use crate::damage::Damage;
 use crate::database::BATCH_BYTES;
 use crate::database::relocated::{
     read_relocated, relocated_key, relocated_offset, relocated_record,
 };
-use crate::settings::MAX_COMPACTION_BYTES;
-use crate::wal::SegmentInfo;
+use crate::history::recorder::Recorder;
+use crate::links::Links;
+use crate::queues::Queues;
+use crate::settings::{EmbeddedSettings, MAX_COMPACTION_BYTES};
+use crate::wal::{SegmentInfo, Wal};
 
 /// The number of bytes that one checkpoint may relocate from a segment. It may relocate more if the
 /// log is far above its limit.
@@ -49,14 +54,13 @@ const URGENT_SWEEP_STEP_BYTES: usize = 64 << 20;
 pub(crate) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset, and its stored commit shows that the
     /// dispatcher has routed all messages there.
-    pub(crate) checkpointed_below: LogOffset,
+    pub(super) checkpointed_below: LogOffset,
     /// The last checkpoint has freed space, or has come closer to that.
-    pub(crate) has_advanced: bool,
+    pub(super) has_advanced: bool,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
     /// When `unused_segments` may search again.
     next_search: Option<Instant>,
-    pub(crate) compacted: CompactedSizes,
     /// While a backup is running, this protects the segments that it needs.
     pub(crate) hold: Weak<LogHold>,
 }
@@ -104,7 +108,7 @@ impl RelocatedSweep {
 }
 
 impl RetentionProgress {
-    pub(crate) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
+    pub(super) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
         Self {
             checkpointed_below,
@@ -112,7 +116,6 @@ impl RetentionProgress {
             copying: None,
             sweep,
             next_search: None,
-            compacted: CompactedSizes::new(),
             hold: Weak::new(),
         }
     }
@@ -120,12 +123,12 @@ impl RetentionProgress {
     /// Makes the next checkpoint copy the current segment from the beginning. After an error,
     /// messages that were already removed from `SegmentCopy::remaining` may not have been stored,
     /// and earlier copies that were not synced may be lost.
-    pub(crate) fn restart_copy(&mut self) {
+    pub(super) fn restart_copy(&mut self) {
         self.copying = None;
     }
 
     /// An upper bound for the size of the relocated messages. Unknown during a sweep.
-    pub(crate) fn relocated_bytes(&self) -> Option<u64> {
+    pub(super) fn relocated_bytes(&self) -> Option<u64> {
         self.sweep.resume_at.is_none().then_some(self.sweep.kept_bytes + self.sweep.added_bytes)
     }
 
@@ -144,17 +147,31 @@ fn total_bytes(segments: &[SegmentInfo]) -> u64 {
     segments.iter().map(|segment| segment.end - segment.base).sum()
 }
 
-impl Checkpointer {
+/// The parts of the engine that the removal of segments uses.
+pub(super) struct Retention<'a> {
+    pub(super) pointers: Pointers<'a>,
+    pub(super) wal: &'a Wal,
+    pub(super) database: &'a dyn Database,
+    pub(super) queues: &'a Queues,
+    pub(super) links: &'a Links,
+    pub(super) damage: &'a Damage,
+    pub(super) recorder: &'a Recorder,
+    pub(super) settings: &'a EmbeddedSettings,
+    pub(super) checkpoint_trigger: &'a CheckpointTrigger,
+}
+
+impl Retention<'_> {
     /// Removes the oldest segments that are no longer needed. `checkpoint_synced` is true if this
     /// checkpoint has just written all queues to the database and synced it.
-    pub(crate) fn remove_segments(
+    pub(super) fn remove_segments(
         &self,
         retention: &mut RetentionProgress,
         checkpoint_synced: bool,
     ) -> Result<(), StorageError> {
         let mut database_synced = checkpoint_synced;
         let (added_before, first_before) = (retention.sweep.added_bytes, self.wal.first());
-        let max_log_bytes = if self.wal.reserve().is_reached() { 0 } else { self.max_log_bytes };
+        let max_log_bytes =
+            if self.wal.reserve().is_reached() { 0 } else { self.settings.max_log_bytes };
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
         let max_bytes = max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
@@ -162,7 +179,7 @@ impl Checkpointer {
         let max_bytes = max_bytes.max(history_bytes);
         let removable_below = retention.removable_below().min(history_start);
         loop {
-            self.update_pointer_index()?;
+            self.pointers.update_pointer_index()?;
             let segments = self.wal.segments();
             let excess = total_bytes(&segments).saturating_sub(max_bytes);
             if excess == 0 && !checkpoint_synced {
@@ -194,7 +211,7 @@ impl Checkpointer {
         }
         let has_relocated = retention.sweep.added_bytes > added_before;
         if checkpoint_synced && self.wal.reserve().is_reached() && !has_relocated {
-            self.empty_unused_segments(removable_below, &mut retention.next_search)?;
+            empty_unused_segments(&self.pointers, removable_below, &mut retention.next_search)?;
         }
         if checkpoint_synced {
             self.delete_oldest_relocated(&mut retention.sweep)?;
@@ -218,20 +235,20 @@ impl Checkpointer {
     ) -> Result<bool, StorageError> {
         if retention.copying.as_ref().is_none_or(|copying| copying.end != range.end) {
             self.links.close_below(range.end);
-            if !self.may_point_into(&range) {
+            if !self.pointers.may_point_into(&range) {
                 return Ok(true);
             }
             if excess == 0 || !self.allows_relocation(retention) {
                 return Ok(false);
             }
-            let mut remaining = self.needed_messages(&range)?;
+            let mut remaining = self.pointers.needed_messages(&range)?;
             remaining.reverse();
             retention.copying = Some(SegmentCopy { end: range.end, remaining });
         }
         let Some(copying) = &mut retention.copying else { return Ok(true) };
         let max_bytes = max_copy_bytes(excess).min(self.wal.reserve().relocation_room());
         if max_bytes == 0 {
-            return Ok(copying.remaining.is_empty() || !self.may_point_into(&range));
+            return Ok(copying.remaining.is_empty() || !self.pointers.may_point_into(&range));
         }
         let copied = self.relocate(range.start, &mut copying.remaining, max_bytes)?;
         retention.sweep.added_bytes += copied;
@@ -244,16 +261,10 @@ impl Checkpointer {
     /// A fast publisher can fill the disk with the log alone. Relocation must then go on up to its
     /// limit, because queues give way only there.
     fn allows_relocation(&self, retention: &RetentionProgress) -> bool {
-        let (reserve, limit) = (self.wal.reserve(), self.settings().max_relocated_bytes);
+        let (reserve, limit) = (self.wal.reserve(), self.settings.max_relocated_bytes);
         reserve.allows_relocation()
             || retention.relocated_bytes().is_some_and(|bytes| bytes <= limit)
                 && reserve.has_free(limit.min(MAX_COMPACTION_BYTES))
-    }
-
-    /// Reports segments that were found damaged at startup, if queues need them.
-    pub(crate) fn report_damaged_segments(&self) {
-        let needed = self.wal.damage().iter().filter(|part| self.may_point_into(&part.offsets));
-        needed.for_each(|part| self.damage.report(&part.problem));
     }
 
     /// Takes messages from the end of `remaining`, and copies them into the database until about
@@ -265,7 +276,7 @@ impl Checkpointer {
         remaining: &mut Vec<(LogOffset, u32)>,
         max_bytes: u64,
     ) -> Result<u64, StorageError> {
-        let mut messages = MessageReader::new(&self.wal, &*self.database);
+        let mut messages = MessageReader::new(self.wal, self.database);
         let mut copied = 0;
         let mut changes = WriteBatch::default();
         while let Some((offset, first_index)) = remaining.last().copied()
@@ -338,18 +349,18 @@ impl Checkpointer {
 
     /// Continues the sweep, or begins one if it is due. At its end, queues may have to give way.
     fn sweep_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
-        let min_growth = self.settings().max_garbage_bytes.unwrap_or(MIN_SWEEP_GROWTH_BYTES);
-        let limit = self.settings().max_relocated_bytes;
+        let min_growth = self.settings.max_garbage_bytes.unwrap_or(MIN_SWEEP_GROWTH_BYTES);
+        let limit = self.settings.max_relocated_bytes;
         let bytes = sweep.kept_bytes + sweep.added_bytes;
-        let measures = needs_sizes(&self.queues, bytes, limit);
+        let measures = needs_sizes(self.queues, bytes, limit);
         let due = sweep.added_bytes >= min_growth
             && (sweep.added_bytes >= sweep.kept_bytes || bytes > limit)
             || measures && self.queues.tenants().has_tenants() && sweep.added_bytes > limit / 16
             || sweep.has_dropped
-            || sweep.warned.as_ref().is_some_and(|sizes| sizes.have_shrunk(&self.queues))
+            || sweep.warned.as_ref().is_some_and(|sizes| sizes.have_shrunk(self.queues))
             || self.wal.reserve().is_reached();
         // `delete_below` may have left messages behind, which matters only on a small disk.
-        let first = if self.settings().max_garbage_bytes.is_some() {
+        let first = if self.settings.max_garbage_bytes.is_some() {
             LogOffset::ZERO
         } else {
             sweep.deleted_below
@@ -364,8 +375,8 @@ impl Checkpointer {
         self.sweep_from(from, sweep)?;
         if sweep.resume_at.is_none() {
             let (sizes, total_bytes) = (sweep.sizes.take().unwrap_or_default(), sweep.kept_bytes);
-            sweep.has_dropped = sizes.shrink(&self.queues, total_bytes, limit);
-            sweep.warned = sizes.warn(&self.queues, total_bytes, limit);
+            sweep.has_dropped = sizes.shrink(self.queues, total_bytes, limit);
+            sweep.warned = sizes.warn(self.queues, total_bytes, limit);
         }
         if sweep.has_dropped || sweep.sizes.is_some() && !self.wal.reserve().is_reached() {
             self.checkpoint_trigger.request_soon();
@@ -387,7 +398,7 @@ impl Checkpointer {
             found.last().filter(|_| read_bytes >= max_bytes).map(|(last, _)| last.next());
         let Some((last, _)) = found.last() else { return Ok(()) };
         let range = from..last.next();
-        let pointers = self.needed_messages(&range)?;
+        let pointers = self.pointers.needed_messages(&range)?;
         let (mut changes, mut message_bytes) = (WriteBatch::default(), AHashMap::new());
         for (offset, bytes) in found {
             let start = pointers.partition_point(|pointer| pointer.0 < offset);
@@ -402,9 +413,9 @@ impl Checkpointer {
             }
         }
         if let Some(sizes) = &mut sweep.sizes {
-            self.visit_pointers(&range, |key, number, seq, message| {
+            self.pointers.visit_pointers(&range, |key, number, seq, message| {
                 let bytes = message_bytes.get(&message.0).copied().unwrap_or(0);
-                sizes.add(&self.queues, (key, number), seq, (message, bytes));
+                sizes.add(self.queues, (key, number), seq, (message, bytes));
             })?;
             sizes.end_step();
         }
@@ -419,7 +430,7 @@ impl Checkpointer {
         needed: &[(LogOffset, u32)],
         changes: &mut WriteBatch,
     ) -> Result<Option<u64>, StorageError> {
-        let Some((indices, batch)) = read_relocated(&*self.database, offset)? else {
+        let Some((indices, batch)) = read_relocated(self.database, offset)? else {
             return Ok(None);
         };
         if needed.len() * 2 >= indices.len() {

@@ -31,7 +31,7 @@ type Sample = (Range<u64>, PageSources);
 
 impl Checkpointer {
     /// `due` is the time of the next count.
-    pub(crate) fn apply_tenant_quotas(&self, due: &mut Instant) {
+    pub(super) fn apply_tenant_quotas(&self, due: &mut Instant) {
         let tenants = self.queues.tenants();
         if Instant::now() < *due || !tenants.has_tenants() {
             return;
@@ -76,7 +76,8 @@ impl Checkpointer {
         let log_bytes: u64 = self.wal.segments().iter().map(|it| it.end - it.base).sum();
         let queued: u64 = holdings.values().map(|holding| holding.total).sum();
         let used = queued.min(log_bytes + self.database.bytes(Space::Relocated));
-        let room = self.settings().max_relocated_bytes.saturating_add(self.max_log_bytes);
+        let room =
+            self.settings().max_relocated_bytes.saturating_add(self.settings().max_log_bytes);
         self.queues.tenants().set_estimated_shortage(Shortage::of(holdings, used, room));
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use sluice_storage::{LogOffset, StorageError};
 use tokio::time::Instant;
 
-use super::Checkpointer;
+use super::pointers::Pointers;
 use crate::wal::EMPTIED_BYTES;
 
 /// A search reads the entries of all queues, so it runs at most this often.
@@ -17,31 +17,29 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a search is also at least its duration times this factor.
 const PAUSE_FACTOR: u32 = 9;
 
-impl Checkpointer {
-    /// Empties the segments below `removable_below` that contain no needed message. The current
-    /// state of all queues must have been synced.
-    pub(crate) fn empty_unused_segments(
-        &self,
-        removable_below: LogOffset,
-        next_search: &mut Option<Instant>,
-    ) -> Result<(), StorageError> {
-        let (started, segments) = (Instant::now(), self.wal.segments());
-        let count = segments.partition_point(|segment| segment.base <= removable_below);
-        let [first, .., last] = &segments[..count] else { return Ok(()) };
-        if next_search.is_some_and(|due| started < due) {
-            return Ok(());
-        }
-        self.links.close_below(last.base);
-        let mut is_needed = vec![false; count];
-        self.visit_needed(&(first.base..last.base), |(offset, _)| {
-            is_needed[segments.partition_point(|segment| segment.base <= offset) - 1] = true;
-        })?;
-        *next_search = Some(Instant::now() + SEARCH_INTERVAL.max(started.elapsed() * PAUSE_FACTOR));
-        for (pair, is_needed) in segments[..count].windows(2).zip(is_needed) {
-            if !is_needed && pair[0].end - pair[0].base > EMPTIED_BYTES {
-                self.wal.empty(&pair[0], &pair[1])?;
-            }
-        }
-        Ok(())
+/// Empties the segments below `removable_below` that contain no needed message. The current
+/// state of all queues must have been synced.
+pub(super) fn empty_unused_segments(
+    pointers: &Pointers<'_>,
+    removable_below: LogOffset,
+    next_search: &mut Option<Instant>,
+) -> Result<(), StorageError> {
+    let (started, segments) = (Instant::now(), pointers.wal.segments());
+    let count = segments.partition_point(|segment| segment.base <= removable_below);
+    let [first, .., last] = &segments[..count] else { return Ok(()) };
+    if next_search.is_some_and(|due| started < due) {
+        return Ok(());
     }
+    pointers.links.close_below(last.base);
+    let mut is_needed = vec![false; count];
+    pointers.visit_needed(&(first.base..last.base), |(offset, _)| {
+        is_needed[segments.partition_point(|segment| segment.base <= offset) - 1] = true;
+    })?;
+    *next_search = Some(Instant::now() + SEARCH_INTERVAL.max(started.elapsed() * PAUSE_FACTOR));
+    for (pair, is_needed) in segments[..count].windows(2).zip(is_needed) {
+        if !is_needed && pair[0].end - pair[0].base > EMPTIED_BYTES {
+            pointers.wal.empty(&pair[0], &pair[1])?;
+        }
+    }
+    Ok(())
 }

@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 
 use bytes::BufMut;
 use sluice_storage::{
-    FieldReader, Incarnation, LogIncarnation, LogOffset, Position, SeqSet, SourceId, StorageError,
-    put_varint,
+    FieldReader, Incarnation, LogIncarnation, LogOffset, Position, QueueKey, SeqSet, SourceId,
+    StorageError, put_varint,
 };
+use sluice_storage_io::{Database, Space};
 
 use super::meta::QueueMeta;
 use crate::chunks::{Chunk, version_1};
-use crate::format::{put_difference, put_id_range, read_difference, read_id_range};
+use crate::format::{key_bytes, put_difference, put_id_range, read_difference, read_id_range};
 
 const QUEUE_VERSION: u8 = 3;
 const LIST_VERSION: u8 = 2;
@@ -130,6 +131,17 @@ pub(crate) fn read_queue(
         meta.extents.push(reader.u64()?, reader.u64()?);
     }
     Ok((meta, chunks))
+}
+
+/// The queue as the database has it, unless the record belongs to another one with this key.
+pub(crate) fn stored_queue(
+    database: &dyn Database,
+    key: &QueueKey,
+    number: u64,
+) -> Result<Option<QueueMeta>, StorageError> {
+    let record = database.get(Space::Queues, &key_bytes(key))?;
+    let stored = record.as_deref().map(read_queue).transpose()?;
+    Ok(stored.map(|(meta, _)| meta).filter(|meta| meta.number == number))
 }
 
 /// Reads the list of chunks in a queue record. Returns `None` if the list has its own record.
