@@ -30,11 +30,11 @@
 //!
 //! # Steps of a PUBLISH
 //!
-//! The numbers appear as `step=N` in the trace log. In step 5, `stores::publish_log` submits a batch
-//! to the log thread. In **step 6**, that thread writes the batches of all connections, syncs once,
-//! and invokes each callback (`write_frames` in `wal/writer.rs`). Once a batch is stored, `applier`
-//! puts it into the dispatcher's buffer (`consumer_buffer`). Steps 9 and 12 add a copy to a queue
-//! and remove it (`stores::durable_queues`). The dispatcher's commit is stored at the next
+//! The numbers appear as `step=N` in the trace log. In step 5, `stores::publish_log` submits a
+//! batch to the log thread. In **step 6**, that thread writes the batches of all connections, syncs
+//! once, and invokes each callback (`write_frames` in `wal/writer.rs`). Once a batch is stored,
+//! `applier` puts it into the dispatcher's buffer (`consumer_buffer`). Steps 9 and 12 add a copy to
+//! a queue and remove it (`stores::durable_queues`). The dispatcher's commit is stored at the next
 //! checkpoint.
 
 mod applier;

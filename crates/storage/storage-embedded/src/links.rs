@@ -223,8 +223,8 @@ impl Links {
 pub(super) fn is_still_queued(copy: &AddressedCopy, queues: &Queues) -> bool {
     copy.source_entry().is_some_and(|entry| {
         queues.shard(&entry.from.queue).queues.get(&entry.from.queue).is_some_and(|queue| {
-            queue.meta.incarnation == entry.from.incarnation
-                && queue.meta.unacked.contains(entry.seq)
+            queue.meta().incarnation == entry.from.incarnation
+                && queue.meta().unacked.contains(entry.seq)
         })
     })
 }

@@ -192,7 +192,7 @@ fn remove_lost_qos_0_entries(
     for key in queues.integration_keys() {
         let found = queues.shard(&key).queues.get(&key).and_then(|queue| {
             let keys = queue.chunks().pointing_into(lost.start, lost.end)?;
-            Some((queue.meta.number, queue.meta.incarnation, keys))
+            Some((queue.meta().number, queue.meta().incarnation, keys))
         });
         let Some((number, incarnation, keys)) = found else { continue };
         let mut seqs = Vec::new();

@@ -90,8 +90,8 @@ impl QueueSizes {
         let (mut before, mut now) = (0, 0);
         for (number, size) in &self.queues {
             let shard = queues.shard(&size.key);
-            let queue = shard.queues.get(&size.key).filter(|queue| queue.meta.number == *number);
-            let left = queue.map_or(0, |queue| queue.meta.unacked.count_below(size.end));
+            let queue = shard.queues.get(&size.key).filter(|queue| queue.meta().number == *number);
+            let left = queue.map_or(0, |queue| queue.meta().unacked.count_below(size.end));
             before += size.bytes;
             now += scale(size.bytes, left.min(size.messages), size.messages);
         }

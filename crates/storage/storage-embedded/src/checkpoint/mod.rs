@@ -427,17 +427,19 @@ impl Checkpointer {
         let log_range = log_range(&self.wal);
         let mut shard = self.queues.shard(&key);
         let QueueShard { queues, pointers, .. } = &mut *shard;
-        let Some(queue) = queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
-        queue.dirty = false;
-        let number = queue.meta.number;
-        let end_seq = queue.meta.next_seq;
+        let Some(queue) = queues.get_mut(&key) else { return };
+        if !queue.listing_mut().take_dirty() {
+            return;
+        }
+        let number = queue.meta().number;
+        let end_seq = queue.meta().next_seq;
         let (ChunkChanges { chunks, list_changed, deleted, lowest_added }, delta) =
             queue.begin_write(&log_range);
         pointers.lower(&key, queue, lowest_added.unwrap_or(LogOffset::MAX));
         let list = queue.chunks().list();
         // A short list of chunks is part of the queue record. A long one needs its own record.
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
-        let record = queue_record(&queue.meta, list);
+        let record = queue_record(queue.meta(), list);
         let losses = queue.has_losses().then(|| queue.take_losses(&key));
         drop(shard);
         losses.iter().for_each(|losses| self.saver.add_losses(losses));

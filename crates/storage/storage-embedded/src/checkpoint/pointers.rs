@@ -75,7 +75,7 @@ impl Pointers<'_> {
                 let next = pointer.transpose()?.flatten().into_iter().chain(original).min();
                 // Only checkpoints change the index.
                 let QueueShard { queues, pointers, .. } = &mut *shard.lock();
-                let queue = queues.get_mut(&key).filter(|queue| queue.meta.number == number);
+                let queue = queues.get_mut(&key).filter(|queue| queue.meta().number == number);
                 pointers.raise_first(queue.map(Box::as_mut), next);
             }
         }
@@ -135,7 +135,7 @@ impl Pointers<'_> {
         let mut queues = Vec::new();
         _ = self.visit_candidates(range, |key, queue, chunks| {
             let (floor, has_gaps) = (queue.stored_floor(), queue.has_gaps());
-            queues.push((key.clone(), queue.meta.number, chunks, floor, has_gaps));
+            queues.push((key.clone(), queue.meta().number, chunks, floor, has_gaps));
             ControlFlow::Continue(())
         });
         let mut damage = Vec::new();

@@ -13,9 +13,10 @@ use tokio::time::Instant;
 use super::Checkpointer;
 use crate::chunks::PageSources;
 use crate::chunks::cold_read::{MessageReader, PageRequest, entries, read_message};
+use crate::queue::Queue;
+use crate::queue::hot::OVERHEAD_BYTES;
 use crate::queue::meta::CounterDelta;
 use crate::queue::tenant_bytes::Run;
-use crate::queue::{OVERHEAD_BYTES, Queue};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The size of a queue that was loaded from the database is estimated from this many messages.
@@ -45,7 +46,7 @@ impl Checkpointer {
             if unmeasured.len() < MAX_SAMPLED_QUEUES {
                 let samples = samples(queue);
                 if !samples.is_empty() {
-                    unmeasured.push(((key.clone(), queue.meta.number), samples));
+                    unmeasured.push(((key.clone(), queue.meta().number), samples));
                 }
             }
         });
@@ -61,7 +62,7 @@ impl Checkpointer {
         let mut large: BTreeMap<&String, Vec<_>> = BTreeMap::new();
         self.visit_tenant_queues(|tenant, key, queue| {
             if let Some((tenant, _)) = limits.get_key_value(tenant) {
-                let id = (key.clone(), queue.meta.number);
+                let id = (key.clone(), queue.meta().number);
                 large.entry(tenant).or_default().push((id, queue.count_bytes()));
             }
         });
@@ -97,9 +98,8 @@ impl Checkpointer {
         let (mut freed, mut dropped) = (0, 0);
         self.queues.update(key, *number, |queue| {
             let before = queue.count_bytes();
-            let first =
-                queue.bytes.as_ref().map(|it| it.first_within(&queue.meta.unacked, max_bytes));
-            let mut delta = queue.give_way(first.unwrap_or(0), 0);
+            let first = queue.first_within(max_bytes);
+            let mut delta = queue.give_way(first, 0);
             (freed, dropped) = (before - queue.count_bytes(), std::mem::take(&mut delta.dropped));
             (delta, true)
         });
@@ -131,9 +131,7 @@ impl Checkpointer {
                 runs.push(Run { seqs, bytes });
             }
             self.queues.update(&key, number, |queue| {
-                if let Some(bytes) = &mut queue.bytes {
-                    bytes.set_measured(runs);
-                }
+                queue.set_measured(runs);
                 (CounterDelta::default(), false)
             });
             if read >= MAX_SAMPLED_BYTES {
@@ -160,6 +158,6 @@ impl Checkpointer {
 }
 
 fn samples(queue: &Queue) -> Vec<Sample> {
-    let ranges = queue.bytes.iter().flat_map(|it| it.unmeasured(&queue.meta.unacked, SAMPLES));
+    let ranges = queue.unmeasured(SAMPLES).into_iter();
     ranges.map(|seqs| (seqs.clone(), queue.chunks().sources(seqs.start, seqs.start))).collect()
 }

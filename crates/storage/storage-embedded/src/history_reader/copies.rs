@@ -219,12 +219,12 @@ fn look_in_queue(engine: &Checkpointer, copy: &QueuedCopy, places: &mut Places) 
     while !seqs.is_empty() {
         let shard = engine.queues.shard(&copy.queue);
         let queue = shard.queues.get(&copy.queue).filter(|queue| {
-            copy.incarnation.is_none_or(|incarnation| incarnation == queue.meta.incarnation)
+            copy.incarnation.is_none_or(|incarnation| incarnation == queue.meta().incarnation)
                 && copy.place <= queue.newest_place()
         });
         let Some(queue) = queue else { return NO_RECORD };
-        seqs.end = seqs.end.min(queue.meta.next_seq);
-        let (middle, number) = (seqs.start.midpoint(seqs.end), queue.meta.number);
+        seqs.end = seqs.end.min(queue.meta().next_seq);
+        let (middle, number) = (seqs.start.midpoint(seqs.end), queue.meta().number);
         let entry = queue.waiting_from(middle).filter(|(seq, _)| *seq < seqs.end);
         drop(shard);
         let entry = entry.map(|(seq, entry)| {

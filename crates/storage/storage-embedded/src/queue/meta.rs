@@ -1,4 +1,4 @@
-//! The stored state of a queue, and the types that describe changes to it. The `queue` module
+//! The stored state of a queue, and the types that describe changes to it. The parent module
 //! explains *hot* entries and *chunks*.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -47,6 +47,17 @@ pub(crate) struct QueueMeta {
     pub(crate) is_version_1: bool,
 }
 
+impl QueueMeta {
+    /// The first unacknowledged entry, or `next_seq` if there is none.
+    pub(super) fn floor(&self) -> u64 {
+        self.unacked.first().unwrap_or(self.next_seq)
+    }
+}
+
+pub(super) fn range_end(range: &PacketIdRange) -> u64 {
+    range.first_seq.saturating_add(u64::from(range.count))
+}
+
 /// How an operation changes counters and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CounterDelta {
@@ -78,6 +89,14 @@ pub(crate) struct Expiry {
 pub(crate) struct LogRange {
     pub(crate) incarnation: LogIncarnation,
     pub(crate) offsets: Range<LogOffset>,
+}
+
+impl LogRange {
+    pub(super) fn contains(&self, source: &SourceId) -> bool {
+        source.incarnation == self.incarnation
+            && source.position.partition == 0
+            && self.offsets.contains(&source.position.offset)
+    }
 }
 
 /// Whether messages must be evicted from memory early.

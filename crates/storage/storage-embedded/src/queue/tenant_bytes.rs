@@ -25,7 +25,7 @@ impl Run {
 }
 
 #[derive(Debug)]
-pub(crate) struct QueueBytes {
+pub(super) struct QueueBytes {
     /// Oldest first.
     runs: VecDeque<Run>,
     /// Of all runs, including the entries that have left them.
@@ -35,12 +35,12 @@ pub(crate) struct QueueBytes {
 }
 
 impl QueueBytes {
-    pub(crate) fn new(next_seq: u64) -> Self {
+    pub(super) fn new(next_seq: u64) -> Self {
         Self { runs: VecDeque::new(), bytes: 0, unmeasured_below: next_seq }
     }
 
     /// `floor` is the first entry of the queue.
-    pub(crate) fn add(&mut self, floor: u64, first_seq: u64, sizes: impl Iterator<Item = u64>) {
+    pub(super) fn add(&mut self, floor: u64, first_seq: u64, sizes: impl Iterator<Item = u64>) {
         while self.runs.front().is_some_and(|run| run.seqs.end <= floor) {
             self.bytes -= self.runs.pop_front().map_or(0, |run| run.bytes);
         }
@@ -58,7 +58,7 @@ impl QueueBytes {
     }
 
     /// The size of the measured entries in `unacked`. Forgets the runs that have none.
-    pub(crate) fn count(&mut self, unacked: &SeqSet) -> u64 {
+    pub(super) fn count(&mut self, unacked: &SeqSet) -> u64 {
         self.runs.retain(|run| unacked.count_in(run.seqs.clone()) > 0);
         if self.runs.is_empty() {
             self.runs.shrink_to_fit();
@@ -68,7 +68,7 @@ impl QueueBytes {
     }
 
     /// The lowest sequence number from which the entries have at most `max_bytes`.
-    pub(crate) fn first_within(&self, unacked: &SeqSet, mut max_bytes: u64) -> u64 {
+    pub(super) fn first_within(&self, unacked: &SeqSet, mut max_bytes: u64) -> u64 {
         for run in self.runs.iter().rev() {
             let Some(rest) = max_bytes.checked_sub(run.queued_bytes(unacked)) else {
                 return run.seqs.end - scale(run.seqs.end - run.seqs.start, max_bytes, run.bytes);
@@ -80,7 +80,7 @@ impl QueueBytes {
 
     /// Divides the entries that are not measured yet into about `parts` ranges of equal length,
     /// each of which begins with an entry.
-    pub(crate) fn unmeasured(&self, unacked: &SeqSet, parts: u64) -> Vec<Range<u64>> {
+    pub(super) fn unmeasured(&self, unacked: &SeqSet, parts: u64) -> Vec<Range<u64>> {
         let length = unacked.count_below(self.unmeasured_below).div_ceil(parts);
         let (mut ranges, mut next) = (Vec::new(), unacked.first());
         while let Some(first) = next.filter(|seq| *seq < self.unmeasured_below) {
@@ -92,7 +92,7 @@ impl QueueBytes {
     }
 
     /// Takes a run for each range of [`Self::unmeasured`].
-    pub(crate) fn set_measured(&mut self, runs: Vec<Run>) {
+    pub(super) fn set_measured(&mut self, runs: Vec<Run>) {
         for run in runs.into_iter().rev() {
             self.bytes += run.bytes;
             self.runs.push_front(run);

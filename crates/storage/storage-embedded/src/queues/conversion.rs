@@ -20,7 +20,7 @@ pub(crate) fn convert_queues(database: &dyn Database, queues: &Queues) -> Result
     let mut keys = Vec::new();
     for shard in queues.shards() {
         let shard = shard.lock();
-        let old = shard.queues.iter().filter(|(_, queue)| queue.meta.is_version_1);
+        let old = shard.queues.iter().filter(|(_, queue)| queue.meta().is_version_1);
         keys.extend(old.map(|(key, _)| key.clone()));
     }
     if !keys.is_empty() {

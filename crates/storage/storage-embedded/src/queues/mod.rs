@@ -32,7 +32,6 @@ use crate::queue::Queue;
 use crate::queue::limits::{Limits, QueueLimit, reached_limit};
 use crate::queue::losses::QueueLosses;
 use crate::queue::meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
-use crate::queue::tenant_bytes::QueueBytes;
 use crate::settings::EmbeddedSettings;
 use crate::wal::FrameKind;
 
@@ -100,7 +99,7 @@ pub(crate) struct QueueShard {
 
 impl QueueShard {
     pub(crate) fn get(&self, key: &QueueKey, number: u64) -> Option<&Queue> {
-        self.queues.get(key).map(Box::as_ref).filter(|queue| queue.meta.number == number)
+        self.queues.get(key).map(Box::as_ref).filter(|queue| queue.meta().number == number)
     }
 
     /// Returns the queue, and marks it for the next checkpoint.
@@ -110,11 +109,10 @@ impl QueueShard {
         incarnation: Incarnation,
     ) -> Option<&mut Queue> {
         let queue = self.queues.get_mut(key)?;
-        if queue.meta.incarnation != incarnation {
+        if queue.meta().incarnation != incarnation {
             return None;
         }
-        if !queue.dirty {
-            queue.dirty = true;
+        if queue.listing_mut().mark_dirty() {
             self.dirty.push(key.clone());
         }
         Some(queue)
@@ -124,7 +122,7 @@ impl QueueShard {
         self.queues
             .get_mut(key)
             .map(Box::as_mut)
-            .filter(|queue| queue.meta.incarnation == incarnation)
+            .filter(|queue| queue.meta().incarnation == incarnation)
     }
 }
 
@@ -229,13 +227,14 @@ impl Queues {
             self.register_if_integration(&key, measured(&key, Queue::from_stored(meta, chunks)));
         if !key.is_application() && queue.burst_bytes() > 0 {
             let is_recovered = true;
-            self.bursts.begin(&key, queue.meta.number, is_recovered);
-            self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
+            self.bursts.begin(&key, queue.meta().number, is_recovered);
+            self.bursts.set_bytes(queue.meta().number, queue.burst_bytes());
         }
         let mut queue = Box::new(queue);
-        queue.is_watched = self.needs_watching(&key, &queue);
+        let is_watched = self.needs_watching(&key, &queue);
+        queue.listing_mut().set_watched(is_watched);
         let mut shard = self.shard(&key);
-        shard.watched.extend(queue.is_watched.then(|| key.clone()));
+        shard.watched.extend(is_watched.then(|| key.clone()));
         shard.queues.insert(key, queue);
     }
 
@@ -302,17 +301,19 @@ impl Queues {
         if let Some(known) = shard.queues.get(&key) {
             // A queue whose number is at or above the offset was opened by this frame or a later
             // one. Two requests for the same incarnation open the queue only once.
-            if known.meta.number >= offset.get() || known.meta.incarnation == incarnation {
+            if known.meta().number >= offset.get() || known.meta().incarnation == incarnation {
                 return;
             }
         }
         let mut fresh = self
             .register_if_integration(&key, measured(&key, Queue::new(offset.get(), incarnation)));
         // No connection attaches to a backlog. Its members count as present until they stall.
-        fresh.meta.has_reader = key.group_filter().is_some();
+        if key.group_filter().is_some() {
+            fresh.add_reader();
+        }
         if let Some(mut old) = shard.queues.insert(key.clone(), Box::new(fresh)) {
             self.discard(offset, &key, &mut old);
-            if old.dirty {
+            if old.listing().is_dirty() {
                 shard.dirty.retain(|dirty| *dirty != key);
             }
         }
@@ -322,7 +323,7 @@ impl Queues {
     fn apply_remove(&self, offset: LogOffset, key: &QueueKey, incarnation: Incarnation) {
         let mut shard = self.shard(key);
         let Entry::Occupied(known) = shard.queues.entry(key.clone()) else { return };
-        let meta = &known.get().meta;
+        let meta = known.get().meta();
         if meta.number > offset.get() || meta.incarnation != incarnation {
             return;
         }
@@ -331,7 +332,7 @@ impl Queues {
             self.integrations.lock().remove(key);
         }
         self.discard(offset, key, &mut old);
-        if old.dirty {
+        if old.listing().is_dirty() {
             shard.dirty.retain(|dirty| dirty != key);
         }
     }
@@ -346,7 +347,7 @@ impl Queues {
         change: impl FnOnce(&mut Queue),
     ) {
         self.modify(key, incarnation, |queue| {
-            if queue.meta.number < offset.get() {
+            if queue.meta().number < offset.get() {
                 change(queue);
             }
         });
@@ -358,10 +359,10 @@ impl Queues {
         let lost = old.lost_on_removal();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
         self.apply_delta(key, old.removal_delta());
-        self.bursts.set_bytes(old.meta.number, 0);
+        self.bursts.set_bytes(old.meta().number, 0);
         let is_recovery = self.replay_end.load(Ordering::Relaxed) == LogOffset::ZERO;
         self.final_losses.lock().push(old.lose_all(key, is_recovery.then_some(offset)));
-        self.removed.lock().push((key.clone(), old.meta.number));
+        self.removed.lock().push((key.clone(), old.meta().number));
     }
 
     /// Changes the queue, if it exists with this incarnation, and marks it for the next checkpoint.
@@ -377,11 +378,11 @@ impl Queues {
     /// does not exist or is being removed.
     pub(crate) fn attach(&self, key: &QueueKey, incarnation: Incarnation) -> Option<QueueState> {
         let mut shard = self.shard(key);
-        let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
-        let (state, lost) = queue.attach();
-        let delta = queue.trimmed_delta(lost);
+        let queue =
+            shard.find(key, incarnation).filter(|queue| !queue.listing().is_removal_pending())?;
+        let (state, delta) = queue.attach();
         if self.bursts.are_enabled() && matches!(key, QueueKey::Device(_)) {
-            queue.meta.has_reader = true;
+            queue.add_reader();
             shard.find_and_mark_dirty(key, incarnation);
         }
         drop(shard);
@@ -414,7 +415,7 @@ impl Queues {
         }
         let burst_limit = self.burst_limit(&key, queue, entries.len() as u64, is_replay);
         let limit = burst_limit.unwrap_or(limit);
-        let removed = |queue: &Queue| queue.meta.next_seq - queue.depth();
+        let removed = |queue: &Queue| queue.meta().next_seq - queue.depth();
         let removed_before = (self.limits.own.is_used() && !is_replay).then(|| removed(queue));
         let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
         if removed_before.is_some_and(|before| removed(queue) > before) {
@@ -422,7 +423,7 @@ impl Queues {
             self.limits.own.note_overflow(key.name(), self.limits.device.size());
         }
         if burst_limit.is_some() {
-            self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
+            self.bursts.set_bytes(queue.meta().number, queue.burst_bytes());
         }
         if is_replay {
             // These drops were counted before the restart.
@@ -430,9 +431,9 @@ impl Queues {
             queue.forget_trimmed();
         }
         let scan_due = queue.take_scan_due();
-        let queue_number = queue.meta.number;
-        if !queue.is_watched && self.needs_watching(&key, queue) {
-            queue.is_watched = true;
+        let queue_number = queue.meta().number;
+        if !queue.listing().is_watched() && self.needs_watching(&key, queue) {
+            queue.listing_mut().set_watched(true);
             shard.watched.insert(key.clone());
         }
         drop(shard);
@@ -482,12 +483,12 @@ impl Queues {
     ) -> Result<PagePlan, StorageError> {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).ok_or(StorageError::Fenced)?;
-        let next_seq = queue.meta.next_seq;
+        let next_seq = queue.meta().next_seq;
         let delta = queue.drop_unsent_trimmed(sent_to);
         let plan = match queue.cold_page(after, max_messages) {
             None => PagePlan::Hot(queue.hot_page(after, max_messages, max_bytes), next_seq),
             Some((seqs, sources)) => {
-                PagePlan::Cold { queue_number: queue.meta.number, seqs, sources, next_seq }
+                PagePlan::Cold { queue_number: queue.meta().number, seqs, sources, next_seq }
             }
         };
         let last = match &plan {
@@ -512,7 +513,7 @@ impl Queues {
         seqs: &[u64],
     ) -> Option<Vec<(u64, bool)>> {
         let shard = self.shard(key);
-        let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
+        let queue = shard.queues.get(key).filter(|queue| queue.meta().number == queue_number)?;
         Some(queue.unacknowledged(seqs))
     }
 
@@ -550,9 +551,9 @@ impl Queues {
         let mut delta = CounterDelta::default();
         let mut is_due = false;
         self.modify(key, incarnation, |queue| {
-            let before = queue.acked;
+            let before = queue.reader().acked();
             delta = queue.ack(seqs, sent_below);
-            is_due = before <= acked_max && queue.acked > acked_max;
+            is_due = before <= acked_max && queue.reader().acked() > acked_max;
         });
         self.apply_delta(key, delta);
         is_due
@@ -605,13 +606,14 @@ impl Queues {
         is_replay: bool,
     ) -> Option<QueueLimit> {
         let messages = self.message_limit(key)?;
-        let number = queue.meta.number;
+        let number = queue.meta().number;
         if queue.burst_bytes() == 0 {
             let overflows = queue.depth() + count > messages;
-            if !(overflows && queue.meta.has_reader && self.bursts.are_enabled()) {
+            if !(overflows && queue.meta().has_reader && self.bursts.are_enabled()) {
                 return None;
             }
-            queue.has_acked = false;
+            // Earlier acknowledgements do not count for this burst.
+            queue.take_has_acked();
             self.bursts.begin(key, number, is_replay);
         }
         Some(QueueLimit::Burst { messages, bytes: self.bursts.allowance(number) })
@@ -626,7 +628,7 @@ impl Queues {
                 let mut delta = CounterDelta::default();
                 let before = queue.burst_bytes();
                 queue.trim_burst(limit, self.bursts.allowance(number), &mut delta);
-                let has_acked = std::mem::take(&mut queue.has_acked);
+                let has_acked = queue.take_has_acked();
                 if queue.burst_bytes() > 0 && self.bursts.check_stalled(number, has_acked) {
                     queue.end_burst(limit, now_ms, &mut delta);
                 }
@@ -659,7 +661,7 @@ impl Queues {
     /// have been sent.
     pub(crate) fn largest_integration_queue_bytes(&self) -> u64 {
         let keys = self.integration_keys();
-        let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
+        let bytes = |key| Some(self.shard(key).queues.get(key)?.meta().extents.bytes());
         keys.iter().filter_map(bytes).max().unwrap_or(0)
     }
 
@@ -702,9 +704,10 @@ impl Queues {
         let mut delta = CounterDelta::default();
         let mut is_due = false;
         self.modify(key, incarnation, |queue| {
-            let before = queue.acked;
+            let before = queue.reader().acked();
             delta = queue.set_position(position, log_range);
-            is_due = before <= EARLY_CHECKPOINT_ACKS && queue.acked > EARLY_CHECKPOINT_ACKS;
+            is_due =
+                before <= EARLY_CHECKPOINT_ACKS && queue.reader().acked() > EARLY_CHECKPOINT_ACKS;
         });
         self.apply_delta(key, delta);
         is_due
@@ -734,7 +737,7 @@ impl Queues {
     /// the removal.
     pub(crate) fn mark_removal_pending(&self, key: &QueueKey, incarnation: Incarnation) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
-            queue.removal_pending = true;
+            queue.listing_mut().mark_removal_pending();
         }
     }
 
@@ -746,7 +749,9 @@ impl Queues {
     pub(crate) fn take_failed_removals(&self) -> Vec<(QueueKey, Incarnation)> {
         let mut failed = std::mem::take(&mut *self.failed_removals.lock());
         failed.retain(|(key, incarnation)| {
-            self.shard(key).find(key, *incarnation).is_some_and(|queue| queue.removal_pending)
+            self.shard(key)
+                .find(key, *incarnation)
+                .is_some_and(|queue| queue.listing().is_removal_pending())
         });
         failed
     }
@@ -756,7 +761,7 @@ impl Queues {
         let mut queues = Vec::new();
         for shard in &self.shards {
             for (key, queue) in &shard.lock().queues {
-                queues.push((key.clone(), queue.meta.incarnation));
+                queues.push((key.clone(), queue.meta().incarnation));
             }
         }
         queues
@@ -778,11 +783,12 @@ impl Queues {
             let QueueShard { queues, watched, .. } = &mut *shard.lock();
             watched.retain(|key| {
                 let Some(queue) = queues.get_mut(key) else { return false };
-                queue.is_watched = self.needs_watching(key, queue);
-                if queue.is_watched {
+                let is_watched = self.needs_watching(key, queue);
+                queue.listing_mut().set_watched(is_watched);
+                if is_watched {
                     visit(key, queue);
                 }
-                queue.is_watched
+                is_watched
             });
         }
     }
@@ -795,10 +801,10 @@ impl Queues {
                 QueueLimit::Messages(_) | QueueLimit::Burst { .. } => {
                     (queue.depth(), self.limits.device.size())
                 }
-                QueueLimit::Bytes(bytes) => (queue.meta.extents.bytes(), bytes),
+                QueueLimit::Bytes(bytes) => (queue.meta().extents.bytes(), bytes),
             };
-            match has_room && queue.meta.has_reader && !key.is_application() {
-                true => found.offer_burst(key.name(), usage, queue.progress.into()),
+            match has_room && queue.meta().has_reader && !key.is_application() {
+                true => found.offer_burst(key.name(), usage, queue.reader().progress().into()),
                 false => found.offer(key.name(), &[usage]),
             }
         });
@@ -830,7 +836,7 @@ impl Queues {
         after: u64,
     ) -> Option<(Vec<u64>, PageSources)> {
         let shard = self.shard(key);
-        let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
+        let queue = shard.queues.get(key).filter(|queue| queue.meta().number == queue_number)?;
         queue.cold_page(after, EXPIRY_SCAN_PAGE)
     }
 
@@ -848,7 +854,7 @@ impl Queues {
     pub(crate) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
         let mut backlogs = Vec::new();
         self.each_watched(|key, queue| {
-            backlogs.extend(key.is_application().then(|| (key.clone(), queue.meta.number)));
+            backlogs.extend(key.is_application().then(|| (key.clone(), queue.meta().number)));
         });
         // The order of the set is random, and a simulation must be repeatable.
         backlogs.sort_unstable_by_key(|(_, number)| *number);
@@ -863,7 +869,7 @@ impl Queues {
         after: u64,
     ) -> Option<(Vec<u64>, PageSources)> {
         let shard = self.shard(key);
-        let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
+        let queue = shard.queues.get(key).filter(|queue| queue.meta().number == queue_number)?;
         queue.cold_page(after.max(queue.unread_from().saturating_sub(1)), APPLICATION_SCAN_PAGE)
     }
 
@@ -893,7 +899,7 @@ impl Queues {
             let QueueShard { queues, dirty, recovered, .. } = &mut *shard.lock();
             let kept = recovered.len().saturating_sub(RECOVERED_PER_CHECKPOINT / SHARDS);
             for key in recovered.drain(kept..) {
-                if queues.get_mut(&key).is_some_and(|it| !std::mem::replace(&mut it.dirty, true)) {
+                if queues.get_mut(&key).is_some_and(|it| it.listing_mut().mark_dirty()) {
                     dirty.push(key);
                 }
             }
@@ -922,12 +928,12 @@ impl Queues {
         change: impl FnOnce(&mut Queue) -> (CounterDelta, bool),
     ) {
         let mut shard = self.shard(key);
-        let Some(queue) = shard.queues.get_mut(key).filter(|q| q.meta.number == queue_number)
+        let Some(queue) = shard.queues.get_mut(key).filter(|q| q.meta().number == queue_number)
         else {
             return;
         };
         let (delta, is_dirty) = change(queue);
-        let incarnation = queue.meta.incarnation;
+        let incarnation = queue.meta().incarnation;
         if is_dirty {
             shard.find_and_mark_dirty(key, incarnation);
         }
@@ -937,10 +943,8 @@ impl Queues {
 }
 
 /// Makes the queue of a tenant keep track of its size.
-fn measured(key: &QueueKey, mut queue: Queue) -> Queue {
-    let bytes = |_| Box::new(QueueBytes::new(queue.meta.next_seq));
-    queue.bytes = TenantStorage::named_by(key.name()).map(bytes);
-    queue
+fn measured(key: &QueueKey, queue: Queue) -> Queue {
+    if TenantStorage::named_by(key.name()).is_some() { queue.for_tenant() } else { queue }
 }
 
 #[cfg(test)]

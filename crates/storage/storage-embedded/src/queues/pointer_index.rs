@@ -19,17 +19,18 @@ pub(crate) struct PointerIndex(BTreeMap<(LogOffset, u64), QueueKey>);
 impl PointerIndex {
     /// Notes that the queue may point to `offset`.
     pub(crate) fn lower(&mut self, key: &QueueKey, queue: &mut Queue, offset: LogOffset) {
-        if offset < queue.indexed_at {
-            self.0.remove(&(queue.indexed_at, queue.meta.number));
-            self.0.insert((offset, queue.meta.number), key.clone());
-            queue.indexed_at = offset;
+        let (indexed_at, number) = (queue.listing().indexed_at(), queue.meta().number);
+        if offset < indexed_at {
+            self.0.remove(&(indexed_at, number));
+            self.0.insert((offset, number), key.clone());
+            queue.listing_mut().set_indexed_at(offset);
         }
     }
 
     /// Moves the first queue to `offset`, or removes it if that is `None`.
     pub(crate) fn raise_first(&mut self, queue: Option<&mut Queue>, offset: Option<LogOffset>) {
         if let (Some((_, key)), Some(queue)) = (self.0.pop_first(), queue) {
-            queue.indexed_at = LogOffset::MAX;
+            queue.listing_mut().set_indexed_at(LogOffset::MAX);
             self.lower(&key, queue, offset.unwrap_or(LogOffset::MAX));
         }
     }
@@ -43,7 +44,7 @@ impl PointerIndex {
 /// The keys of the first and the last chunk of a queue that may point into this part of the log.
 pub(crate) fn chunks_pointing_into(queue: &Queue, range: &Range<LogOffset>) -> Option<(u64, u64)> {
     // The list of chunks does not tell where the last one ends.
-    let highest = queue.meta.last_sources.iter().map(|source| source.position.offset).max();
+    let highest = queue.meta().last_sources.iter().map(|source| source.position.offset).max();
     if highest.is_some_and(|highest| highest < range.start) {
         return None;
     }

@@ -148,7 +148,7 @@ async fn entries_trimmed_during_a_read_are_counted_when_it_ends() {
     let mut engine = connected().await;
     add(&mut engine, 1).await;
     let (queues, key) = (&engine.embedded.checkpointer.queues, &engine.queue);
-    let number = queues.shard(key).queues[key].meta.number;
+    let number = queues.shard(key).queues[key].meta().number;
     let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 100 };
     queues.shard(key).queues.get_mut(key).expect("exists").reserve(range);
     assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT).await, LIMIT);

@@ -421,7 +421,7 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
         engine.checkpoint();
     }
     let checkpointer = Arc::clone(&engine.embedded.checkpointer);
-    let number = checkpointer.queues.shard(&engine.queue).queues[&engine.queue].meta.number;
+    let number = checkpointer.queues.shard(&engine.queue).queues[&engine.queue].meta().number;
     let mut changes = WriteBatch::default();
     changes.put(Space::Entries, chunk_key(number, 1), vec![9]);
     engine.database.commit(changes).expect("commits");
