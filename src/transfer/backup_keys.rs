@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sluice_encryption::{Decryption, Encryption, MAGIC};
-use sluice_user_files::{read_commented_text, read_text};
+use sluice_user_files::read_text;
 
 use super::backup_file::{Result, file_error, other_error};
 
@@ -79,7 +79,7 @@ pub(super) fn decrypted<'a>(
 }
 
 fn read_keys(file: &Path) -> Result<String> {
-    read_commented_text(file).map_err(file_error(file))
+    read_text(file).map_err(file_error(file))
 }
 
 fn read_passphrase(file: &Path) -> Result<String> {

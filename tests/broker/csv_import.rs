@@ -77,6 +77,7 @@ fn an_error_names_its_line_or_column() {
         import(&ctl, file, &["--no-password"], expected);
     }
     import(&ctl, b"username\nK\xfcche", &[], "line 2 is not valid UTF-8; save the file as");
+    import(&ctl, b"u\0s\0e\0r\0", &[], "UTF-16 without a byte order mark; save the file as");
     assert_eq!(ctl.run(&["credentials", "list"]), "none found\n");
 }
 

@@ -63,7 +63,7 @@ impl ConfigFile {
         let read =
             |mut file: &File| file.read_to_end(&mut bytes).and_then(|_| read_text_from(&*bytes));
         let text = file.as_ref().map(read).transpose().map_err(failed)?;
-        if bytes.contains(&0) || str::from_utf8(&bytes).is_err() {
+        if str::from_utf8(&bytes).is_err() {
             write_error = Some(io::Error::other("save it with the encoding UTF-8 first"));
         }
         let mut env = process_env();

@@ -19,7 +19,7 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     if WORKBOOKS.iter().any(|start| bytes.starts_with(start)) {
         return Err(invalid(format!("this is a workbook; {SAVE_AS_CSV}")));
     }
-    decode(&bytes, |_| false, SAVE_AS_CSV)
+    decode(&bytes, SAVE_AS_CSV)
 }
 
 /// Returns the delimiter that divides a line into the most fields, and these fields. `None`: the

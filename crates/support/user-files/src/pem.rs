@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use crate::text::{BYTE_ORDER_MARK, decode_lossy, invalid, normalize_text, read_bytes};
+use crate::text::{BYTE_ORDER_MARK, SAVE_AS_UTF8, decode, invalid, normalize_text, read_bytes};
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -14,16 +14,16 @@ const LINE_CHARS: usize = 64;
 /// The first byte of every certificate, key and key store in DER.
 const DER_SEQUENCE: u8 = 0x30;
 
-/// Reads a file, and applies [`normalize_pem`]. Text between the sections can have any encoding.
+/// Reads a file, and applies [`normalize_pem`].
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
     let bytes = read_bytes(File::open(path)?)?;
-    let text = decode_lossy(&bytes);
-    if bytes.starts_with(&[DER_SEQUENCE]) && !bytes.is_ascii() && !text.contains(BEGIN) {
-        return Err(invalid(
+    let text = decode(&bytes, SAVE_AS_UTF8).map_err(|error| match bytes.first() {
+        Some(&DER_SEQUENCE) => invalid(
             "the file is binary (DER or PKCS #12); convert it to PEM format with `openssl x509`, \
              `openssl pkey` or `openssl pkcs12`",
-        ));
-    }
+        ),
+        Some(_) | None => error,
+    })?;
     Ok(normalize_pem(&text))
 }
 

@@ -79,9 +79,8 @@ pub(crate) fn schemas(
 
 fn read(path: PathBuf) -> Result<(String, Value), CtlError> {
     let name = path.strip_prefix(".").unwrap_or(&path).display().to_string();
-    // Comments can have any encoding.
-    match sluice_user_files::read_mixed_text(&path) {
-        Ok(source) => Ok((name, source.replace(sluice_user_files::INVALID, "\u{fffd}").into())),
+    match sluice_user_files::read_text(&path) {
+        Ok(source) => Ok((name, source.into())),
         Err(error) => Err(CtlError::Other(format!("{name}: {error}"))),
     }
 }

@@ -202,6 +202,6 @@ fn sudo_hint(error: &std::io::Error) -> &'static str {
 }
 
 fn read_text(path: &Path) -> Result<String, ImportError> {
-    let text = sluice_user_files::read_commented_text(path);
+    let text = sluice_user_files::read_text(path);
     text.map_err(|error| ImportError::Read { path: path.into(), error })
 }

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
-use sluice_user_files::INVALID;
 
 use super::acl_entry::{AclEntry, Permission};
 use super::go_auth_rules;
 use super::narrowing::{shared_denial, usable_filter};
-use super::text_file::read_text;
 use crate::widening::DollarRoots;
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 
 /// A regular expression that allows every subscription with a wildcard. It allows no messages,
 /// because topic names cannot contain wildcards.
@@ -63,8 +61,6 @@ impl Acl {
         if dialect == Dialect::GoAuth {
             acl.extend_denials();
         }
-        // No client can have such a name.
-        acl.users.retain(|name, _| !name.contains(INVALID));
         Ok(acl)
     }
 

@@ -3,11 +3,8 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use sluice_user_files::INVALID;
-
 use super::paths::PathFinder;
-use super::text_file::read_text;
-use crate::ImportError;
+use crate::{ImportError, read_text};
 
 /// The boolean settings that affect the import. Mosquitto reads only the first word of their value,
 /// so a comment can follow it.
@@ -108,8 +105,6 @@ const ACCESS_SETTINGS: [&str; 6] = [
 ];
 /// The number of edits up to which an unknown name counts as a typing mistake.
 const TYPO_DISTANCE: usize = 2;
-/// Replaces the bytes of a value that are not UTF-8. Skipping the line could lift a restriction.
-const REPLACEMENT: &str = "\u{fffd}";
 
 /// A line with a setting. The value is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
@@ -161,16 +156,6 @@ impl MosquittoConfig {
     #[cfg(test)]
     pub(super) fn from_text(text: &str) -> Self {
         Self::new(parse("conf".as_ref(), text).expect("the text is valid"))
-    }
-
-    pub(super) fn report_encoding(&self, stops: &mut Vec<String>) {
-        for line in self.settings.iter().filter(|line| line.value.contains(REPLACEMENT)) {
-            stops.push(format!(
-                "{}: the line is not UTF-8, so clients and bridges that need its exact value fail \
-                 until you correct it in Sluice",
-                line.location()
-            ));
-        }
     }
 
     pub(super) fn configures_default_listener(&self) -> bool {
@@ -228,11 +213,6 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
         if let Some(problem) = access_mistake(key, word) {
             return Err(ImportError::Line { path: path.into(), line, problem });
         }
-        // A query with another text could accept more clients.
-        if key.contains(INVALID) || (key.ends_with("query") && rest.contains(INVALID)) {
-            let problem = "not valid UTF-8; save the file with the encoding UTF-8".into();
-            return Err(ImportError::Line { path: path.into(), line, problem });
-        }
         let value = match (BOOLEANS.contains(&key), word) {
             (true, "true" | "1") => "true",
             (true, "false" | "0") => "false",
@@ -247,7 +227,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
             path: path.into(),
             line,
             key: key.into(),
-            value: value.replace(INVALID, REPLACEMENT),
+            value: value.into(),
             listener: 0,
         });
     }

@@ -8,11 +8,9 @@ use serde::Deserialize;
 use sluice_mqtt::has_reserved_prefix;
 use sluice_security::definition::parse_json;
 use sluice_security::{Action, Operation, Rule};
-use sluice_user_files::INVALID;
 
 use super::narrowing::{shared_denial, usable_filter};
-use super::text_file::read_text;
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 
 /// The types of entries, in the order in which the plugin checks them within a role.
 const ENTRY_TYPES: [(&str, Operation); 4] = [
@@ -119,12 +117,7 @@ impl Client {
 
 impl DynamicSecurity {
     pub(super) fn read(path: &Path, import: &mut Import) -> Result<Self, ImportError> {
-        let text = read_text(path)?;
-        if text.contains(INVALID) {
-            let note = "users whose name or client ID is not UTF-8 cannot log in, as in Mosquitto";
-            import.notes.push(format!("{}: {note}", path.display()));
-        }
-        let parsed = parse_json(text.replace(INVALID, r"\u0000").as_bytes()).map(Self::new);
+        let parsed = parse_json(read_text(path)?.as_bytes()).map(Self::new);
         let mut security =
             parsed.map_err(|problem| ImportError::File { path: path.into(), problem })?;
         import.stops.extend(security.ambiguous.iter().map(|(kind, name)| {

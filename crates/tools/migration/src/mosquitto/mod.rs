@@ -25,7 +25,6 @@ mod rights;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod text_file;
 mod tls;
 mod users;
 
@@ -62,7 +61,6 @@ fn read_all(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let config = MosquittoConfig::read(path, &mut paths)?;
     let mut import = Import::default();
     import.stops.extend(lacking(&config).summary());
-    config.report_encoding(&mut import.stops);
     let listeners = settings::translate(&config, &mut import);
     tls::report(&config, now_s, &mut import);
     if !listeners.iter().any(|listener| listener.is_imported()) {

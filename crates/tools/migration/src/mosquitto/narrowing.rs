@@ -1,7 +1,6 @@
 //! Replaces topic rules that Sluice cannot apply with rules that allow no more than they did.
 
 use sluice_security::{Action, AuthRules, Operation, Rule};
-use sluice_user_files::INVALID;
 
 use crate::widening::covering_filter;
 
@@ -21,10 +20,6 @@ pub(super) fn usable_filter(
     denies: bool,
     report: impl FnOnce(String),
 ) -> Option<String> {
-    if filter.contains(INVALID) {
-        report("this rule is not UTF-8, so it applies to no clients, as in Mosquitto".into());
-        return None;
-    }
     let Some(reason) = problem(filter) else { return Some(filter.into()) };
     if !denies {
         report(format!("the clients of this rule cannot use its topics: {reason}"));

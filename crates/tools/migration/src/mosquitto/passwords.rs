@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sluice_security::{ImportedCredential, ImportedPassword};
-use sluice_user_files::INVALID;
 
 use crate::Import;
 
@@ -45,11 +44,6 @@ pub(super) fn parse(
             import.notes.push(format!("{location}: ignored, as in Mosquitto; expected USER:HASH"));
             continue;
         };
-        if name.contains(INVALID) {
-            let note = "ignored; as in Mosquitto, a user whose name is not UTF-8 cannot log in";
-            import.notes.push(format!("{location}: {note}"));
-            continue;
-        }
         let name = name.trim();
         let hash = convert(hash.trim()).unwrap_or_else(|| lock_out(&location, name, import));
         if users.insert(name.to_owned(), hash).is_some() {

@@ -14,8 +14,7 @@ use super::mount_point::remove_prefix;
 use super::narrowing::fit;
 use super::passwords::{self, NO_LOGIN, checked_hash, lock_out};
 use super::rights::Rights;
-use super::text_file::read_text;
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 
 /// The credentials that hold the rules of clients that are not authenticated.
 const ANONYMOUS: &str = "(anonymous clients)";

@@ -186,8 +186,7 @@ fn paths_in_a_container_are_found_in_its_volume() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, content).unwrap();
     };
-    // The comment is in Windows-1252, which Mosquitto accepts.
-    write("config/main", b"# K\xFCche\r\ninclude_dir /volume/config/d\r\npersistence true\r\n");
+    write("config/main", b"# Kitchen\r\ninclude_dir /volume/config/d\r\npersistence true\r\n");
     write(
         "config/d/a.conf",
         b"password_file /volume/config/users\npersistence_location /volume/data/",

@@ -5,8 +5,7 @@ use std::path::Path;
 use sluice_tls::{Certificate, Pem};
 
 use super::config::{ConfigLine, MosquittoConfig};
-use super::text_file::read_text;
-use crate::{Import, cipher_suites};
+use crate::{Import, cipher_suites, read_text};
 
 const NAMES_SHOWN: usize = 20;
 

@@ -15,8 +15,7 @@ use sluice_security::go_auth_hash;
 
 use super::acl::{Acl, Dialect};
 use super::passwords;
-use super::text_file::read_text;
-use crate::{Import, ImportError};
+use crate::{Import, ImportError, read_text};
 
 const FILES: &str = "files";
 const HTTP: &str = "http";

@@ -18,7 +18,8 @@ pub(super) fn read_as_base64(path: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("the file is larger than {MAX_FILE_MIB} MiB")));
     }
     // A line break in a salt leaves such a line. It is reported as malformed.
-    let convert = |line| encode_salt(line).unwrap_or_else(|| "?".into());
+    let convert =
+        |line| encode_salt(line).filter(|text| !text.contains('\0')).unwrap_or_else(|| "?".into());
     let lines: Vec<String> = bytes.split(|byte| *byte == b'\n').map(convert).collect();
     Ok(normalize_text(&lines.join("\n")))
 }
@@ -33,7 +34,7 @@ fn encode_salt(line: &[u8]) -> Option<String> {
         [hash, salt, start] if has(start, ":$pbkdf2-") => {
             (start, BASE64_STANDARD_NO_PAD.encode(salt), hash)
         }
-        _ => return String::from_utf8(line.to_vec()).ok().filter(|text| !text.contains('\0')),
+        _ => return String::from_utf8(line.to_vec()).ok(),
     };
     String::from_utf8([start, salt.as_bytes(), hash].join(&b'$')).ok()
 }
