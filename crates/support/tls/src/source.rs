@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use pkcs8::der::Decode;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use sluice_user_files::{normalize_pem, read_pem};
+use sluice_user_files::{parse_pem, read_pem_sections};
 
 use crate::certificate::Certificate;
 use crate::der;
@@ -65,14 +65,11 @@ impl Pem {
     }
 
     pub(crate) fn sections(&self) -> Result<Vec<pem::Pem>, String> {
-        let text = match self {
-            Pem::File(path) => read_pem(path).map_err(|error| self.error(error))?,
-            Pem::Text(text) => normalize_pem(text),
+        let sections = match self {
+            Pem::File(path) => read_pem_sections(path),
+            Pem::Text(text) => parse_pem(text),
         };
-        // The parser skips a section without an end, as in a file that is still being written.
-        let expected = text.matches("-----BEGIN ").count();
-        let sections = pem::parse_many(text).ok().filter(|sections| sections.len() == expected);
-        sections.ok_or_else(|| self.error("invalid PEM: check the line breaks and the END line"))
+        sections.map_err(|error| self.error(error))
     }
 
     /// Prefixes an error with the path, if this is a file.

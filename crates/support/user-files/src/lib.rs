@@ -7,8 +7,8 @@
 //! leave it to the caller to name the path.
 
 pub mod csv;
-mod pem;
+mod pem_sections;
 mod text;
 
-pub use pem::{normalize_pem, read_pem};
+pub use pem_sections::{parse_pem, read_pem, read_pem_sections};
 pub use text::{normalize_text, read_text, read_text_from};

@@ -9,11 +9,13 @@ use super::bridges::Bridge;
 use super::config::MosquittoConfig;
 use crate::Import;
 
-/// `@` stands for a file with the text `PEM`.
+const PEM: &str = "-----BEGIN CERTIFICATE-----\nQQ==\n-----END CERTIFICATE-----\n";
+
+/// `@` stands for a file with the text [`PEM`].
 fn read(lines: &str) -> Import {
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("file");
-    fs::write(&file, "PEM").unwrap();
+    fs::write(&file, PEM).unwrap();
     let text = format!("connection c\naddress h\ntopic # in\n{lines}");
     let config = MosquittoConfig::from_text(&text.replace('@', file.to_str().unwrap()));
     let mut import = Import::default();
@@ -47,7 +49,7 @@ fn a_bridge_is_translated() {
     let expected = json!({
         "host": "a.test", "port": 8883, "ssl": true, "clientId": "edge", "mqttVersion": 5,
         "singleConnection": true, "cleanSession": true, "keepWhileDisconnected": "NONE",
-        "credentials": { "type": "basic", "username": "u", "password": "p w", "caCert": "PEM" },
+        "credentials": { "type": "basic", "username": "u", "password": "p w", "caCert": PEM },
         "topics": topics,
     });
     assert_eq!((import.bridges.len(), settings(&import)), (1, &expected));
