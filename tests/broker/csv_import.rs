@@ -37,6 +37,21 @@ fn a_spreadsheet_is_imported() {
 }
 
 #[test]
+fn separators_empty_rows_and_titles_make_no_difference() {
+    let (_broker, ctl) = start();
+    let clean = "username,password\na,\"p,\"\"w\"\nb,pw\n";
+    import(&ctl, clean, &[], "2 created");
+    for file in [
+        "username;password\na;\"p,\"\"w\"\nb;pw\n",
+        "username\tpassword\na\t\"p,\"\"w\"\nb\tpw\n",
+        "username, password\na, \"p,\"\"w\" \nb, pw\n",
+        "Devices|\n\nusername|password\n|\na|\"p,\"\"w\"\n \nb|pw\n|\n",
+    ] {
+        import(&ctl, file, &[], "0 created, 0 updated, 2 unchanged");
+    }
+}
+
+#[test]
 fn a_filter_with_a_dot_allows_its_topics() {
     let (broker, ctl) = start();
     import(

@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use csv_core::{ReadFieldResult, Reader, ReaderBuilder, Terminator};
+
 use crate::text::{decode, invalid, read_bytes};
 
 /// If several fit equally well, the last one is used.
@@ -29,40 +31,58 @@ pub fn detect_fields(line: &str) -> Option<(char, Vec<String>)> {
     DELIMITERS.into_iter().filter_map(split).max_by_key(|(_, fields)| fields.len())
 }
 
-/// Splits a line of CSV (RFC 4180, but without line breaks in fields). Ignores spaces around
-/// fields, because people often write them after a comma. `None`: the quotation marks are invalid.
+/// Like [`Splitter::split`], for a single line.
 pub fn split_fields(line: &str, delimiter: char) -> Option<Vec<String>> {
-    let is_padding = |character: char| character == ' ' && character != delimiter;
-    let mut fields = Vec::new();
-    let mut rest = line;
-    loop {
-        let (field, after) = match rest.trim_start_matches(is_padding).strip_prefix('"') {
-            Some(quoted) => quoted_field(quoted)?,
-            None => {
-                let (field, after) = rest.split_at(rest.find(delimiter).unwrap_or(rest.len()));
-                (field.trim().to_owned(), after)
-            }
-        };
-        fields.push(field);
-        let after = after.trim_start_matches(is_padding);
-        if after.is_empty() {
-            return Some(fields);
+    Splitter::new(delimiter)?.split(line)
+}
+
+/// Creating a splitter takes much longer than splitting a line, so use one for all lines.
+pub struct Splitter {
+    reader: Reader,
+    delimiter: char,
+}
+
+impl Splitter {
+    /// `None`: the delimiter is a quotation mark or a line break, or is not ASCII.
+    pub fn new(delimiter: char) -> Option<Self> {
+        let is_usable = |byte: &u8| byte.is_ascii() && !b"\"\r\n".contains(byte);
+        let byte = u8::try_from(delimiter).ok().filter(is_usable)?;
+        let reader =
+            ReaderBuilder::new().delimiter(byte).terminator(Terminator::Any(b'\n')).build();
+        Some(Self { reader, delimiter })
+    }
+
+    /// Splits a line of CSV (RFC 4180, but without line breaks in fields). Ignores spaces around
+    /// fields, because people often write them after a comma. `None`: the quotation marks are invalid.
+    pub fn split(&mut self, line: &str) -> Option<Vec<String>> {
+        let delimiter = self.delimiter;
+        let is_padding = |character: char| character == ' ' && character != delimiter;
+        // This makes the last field end like the others.
+        let line = format!("{line}{delimiter}");
+        let (mut rest, mut buffer, mut fields) = (line.as_str(), vec![0; line.len()], Vec::new());
+        self.reader.reset();
+        // By itself, the library would change a password: it keeps the quotation marks of a field
+        // that follows a space, and reads `"a"b` as `ab`.
+        while !rest.is_empty() {
+            rest = rest.trim_start_matches(is_padding);
+            let (result, read, length) = self.reader.read_field(rest.as_bytes(), &mut buffer);
+            let ReadFieldResult::Field { record_end: false } = result else { return None };
+            let (written, field) = (&rest[..read - 1], str::from_utf8(&buffer[..length]).ok()?);
+            let field = match written.starts_with('"') {
+                true => field
+                    .strip_suffix(written.rsplit('"').next()?)
+                    .filter(|field| written.trim_end_matches(is_padding) == quoted(field))?,
+                false => field.trim(),
+            };
+            fields.push(field.to_owned());
+            rest = &rest[read..];
         }
-        rest = after.strip_prefix(delimiter)?;
+        Some(fields)
     }
 }
 
-/// Returns the text before the closing quotation mark, and the rest of the line.
-fn quoted_field(mut rest: &str) -> Option<(String, &str)> {
-    let mut field = String::new();
-    loop {
-        let (text, after) = rest.split_once('"')?;
-        field.push_str(text);
-        // Two quotation marks in a row stand for a literal one.
-        let Some(after_two) = after.strip_prefix('"') else { return Some((field, after)) };
-        field.push('"');
-        rest = after_two;
-    }
+fn quoted(field: &str) -> String {
+    format!("\"{}\"", field.replace('"', "\"\""))
 }
 
 #[cfg(test)]
@@ -78,6 +98,28 @@ mod tests {
         assert_eq!(split("\" a\" , \" b\","), expect(&[" a", " b", ""]));
         assert_eq!(split_fields("a\t\tb", '\t'), expect(&["a", "", "b"]));
         assert_eq!((split("a,\"b"), split("\"a\"b")), (None, None));
+    }
+
+    #[test]
+    fn the_library_alone_would_misread_these_fields() {
+        for (line, misread) in [(" \"a\",", " \"a\""), ("\"a\"b,", "ab")] {
+            let mut buffer = [0; 8];
+            let (_, _, length) = Reader::new().read_field(line.as_bytes(), &mut buffer);
+            assert_eq!(&buffer[..length], misread.as_bytes());
+        }
+    }
+
+    #[test]
+    fn an_invalid_line_does_not_affect_the_next() {
+        let mut splitter = Splitter::new(';').unwrap();
+        assert_eq!(splitter.split("a;\"b"), None);
+        assert_eq!(splitter.split("ü;\"c;d\"").unwrap(), ["ü", "c;d"]);
+        assert_eq!(splitter.split("").unwrap(), [""]);
+    }
+
+    #[test]
+    fn some_characters_cannot_be_the_delimiter() {
+        assert!(['"', '\n', '§', '€'].into_iter().all(|it| Splitter::new(it).is_none()));
     }
 
     #[test]

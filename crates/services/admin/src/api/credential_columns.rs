@@ -47,6 +47,9 @@ const DESCRIPTIVE_WORDS: &str = "at building city comment comments contact count
     manufacturer model note notes number owner phone remark remarks room serial site updated \
     vendor version";
 
+/// The names of the columns must be in one of this many lines at the start of a file.
+const HEADER_LINES: usize = 100;
+
 /// This error quotes nothing: without a header, the first line has a user and its password.
 const NO_HEADER: &str = "the first line must name the columns, for example username,password";
 
@@ -63,7 +66,7 @@ pub(super) struct Header {
 impl Header {
     /// Returns the header and its text.
     pub(super) fn find(file: &str) -> Result<(Self, &str), String> {
-        let found = (1..).zip(file.lines()).find_map(|(line, text)| {
+        let found = (1..=HEADER_LINES).zip(file.lines()).find_map(|(line, text)| {
             let (delimiter, names) = detect_fields(text)?;
             names_a_client(&names).then_some((line, text, delimiter, names.len()))
         });

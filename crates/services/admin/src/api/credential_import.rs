@@ -10,7 +10,7 @@ use sluice_security::{
     expressions_for,
 };
 use sluice_tenants::Tenants;
-use sluice_user_files::csv::{detect_fields, split_fields};
+use sluice_user_files::csv::{Splitter, detect_fields};
 use sluice_user_files::normalize_text;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -142,12 +142,17 @@ async fn import(
     let columns = credential_columns::recognize(&names).map_err(ApiError::invalid)?;
     let skipped = header.as_ref().map_or(usize::from(mapping.header), Header::line);
     let lines = file.lines().enumerate().skip(skipped);
+    let mut splitter = mapping.splitter()?;
     let mut line_numbers = Vec::new();
     let mut credentials = Vec::new();
     let mut errors = Vec::new();
-    for (index, line) in lines.filter(|(_, line)| !mapping.is_empty_row(line)) {
+    for (index, line) in lines {
+        let fields = splitter.split(line);
+        if fields.as_ref().is_some_and(|fields| fields.iter().all(String::is_empty)) {
+            continue;
+        }
         let number = body.first_line.saturating_add(index);
-        match mapping.parse_line(&columns, line, tenancy.as_ref(), api.security.tenants()) {
+        match mapping.parse_line(&columns, fields, tenancy.as_ref(), api.security.tenants()) {
             Ok(credential) => {
                 line_numbers.push(number);
                 credentials.push(ImportedCredential {
@@ -231,18 +236,19 @@ impl Mapping {
         Ok(Self { columns, delimiter, auth_rules_delimiter: ';', header: false })
     }
 
-    fn is_empty_row(&self, line: &str) -> bool {
-        split_fields(line, self.delimiter).is_some_and(|fields| fields.concat().is_empty())
+    fn splitter(&self) -> Result<Splitter, ApiError> {
+        let message = "delimiter must be ASCII, and must not be a quotation mark or a line break";
+        Splitter::new(self.delimiter).ok_or_else(|| ApiError::invalid(message))
     }
 
     fn parse_line(
         &self,
         columns: &[Column],
-        line: &str,
+        fields: Option<Vec<String>>,
         tenancy: Option<&Tenancy>,
         tenants: &Tenants,
     ) -> Result<ImportedCredential, String> {
-        let fields = split_fields(line, self.delimiter).ok_or(
+        let fields = fields.ok_or(
             "the quotation marks are invalid, or a field contains a line break; remove it",
         )?;
         if fields.len() != columns.len() {
