@@ -1,4 +1,4 @@
-//! Reads arbitrary bytes as a text file, as PEM and as CSV.
+//! Reads arbitrary bytes as a text file, as PEM, as YAML and as CSV.
 
 #![no_main]
 
@@ -8,6 +8,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = read_text_from(bytes) else { return };
     assert!(!text.contains(['\r', '\0']));
     let _sections = parse_pem(&text);
+    let _document = sluice_settings::parse_yaml(&text);
     for (_, fields) in text.lines().filter_map(csv::detect_fields) {
         let quote = |field: &String| format!("\"{}\"", field.replace('"', "\"\""));
         let line = fields.iter().map(quote).collect::<Vec<_>>().join(",");

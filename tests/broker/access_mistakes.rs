@@ -362,7 +362,7 @@ fn an_error_in_a_request_names_the_field() {
 fn an_error_in_the_credentials_file_names_the_field_but_no_password() {
     for (lines, named) in [
         ("password: #Winter24", "entry 1: password has no value"),
-        ("password: !Winter24", "password has no value"),
+        ("password: !Winter24", "password: YAML tags are not supported"),
         ("password: &Winter24", "password has no value"),
         ("  password:Winter24", "password has become part of the value"),
         ("name: n\n    password = Winter24", "password has become part"),

@@ -70,7 +70,10 @@ fn deeply_nested_yaml_is_refused_with_the_limit() {
         let yaml = format!("credentials:\n  {}x{}", open.repeat(100_000), close.repeat(100_000));
         for result in [check_file(&yaml), check(&yaml, &["--config", "file"], &[])] {
             let error = result.unwrap_err();
-            assert!(error.contains("line 2 is nested more than 128 levels deep"), "{error}");
+            assert!(
+                error.contains("line 2: values are nested more than 128 levels deep"),
+                "{error}"
+            );
         }
     }
 }

@@ -360,11 +360,8 @@ fn shown<'a>(key: &str, value: &'a str) -> &'a str {
 /// Returns a line from which Sluice reads exactly `value`.
 fn yaml_line(key: &str, value: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "./_-,".contains(c);
-    // The parser refuses a number that exceeds 64 bits, and a password can look like one.
-    let is_long_number = value.len() > 18 && value.starts_with(|c: char| c.is_ascii_digit());
     let is_null = value.is_empty() || value.eq_ignore_ascii_case("null");
-    if !is_null && !is_long_number && !value.starts_with(['-', ',']) && value.chars().all(is_plain)
-    {
+    if !is_null && !value.starts_with(['-', ',']) && value.chars().all(is_plain) {
         return format!("{key}: {value}");
     }
     let escape = |c: char| match c {

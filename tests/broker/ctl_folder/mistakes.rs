@@ -79,6 +79,21 @@ fn a_mistake_is_named_with_its_line_and_nothing_changes() {
 }
 
 #[test]
+fn a_small_file_that_is_too_deep_or_expands_too_much_is_refused() {
+    let (_broker, operator) = start();
+    let team = Team::new();
+    let aliases = |value: String| format!("a: &a {value}\nb: [{}]", "*a, ".repeat(30_000));
+    for (yaml, error) in [
+        (aliases("x".repeat(70_000)), "a.yaml:2: with its aliases expanded"),
+        (aliases(format!("[{}]", "1,".repeat(5000))), "a.yaml:2: with its aliases expanded"),
+        ("[\"]\",".repeat(100_000), "a.yaml:1: values are nested more than 128 levels deep"),
+    ] {
+        team.write("a.yaml", &yaml);
+        team.expect(&operator, "diff", 1, &[error]);
+    }
+}
+
+#[test]
 fn text_stays_as_it_is_written_in_every_encoding() {
     let (_broker, operator) = start();
     let names = [

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 use sluice_mqtt::mount::TenantName;
-use sluice_settings::{parse_yaml, replace_references};
+use sluice_settings::{deserialize_yaml, replace_references};
 use sluice_user_files::read_text;
 
 use super::open_access::OpenAccess;
@@ -79,7 +79,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<CredentialDraft>, String> {
         return Err(format!("the file is larger than {MAX_FILE_BYTES} bytes"));
     }
     let yaml = read_text(path).map_err(|error| error.to_string())?;
-    let Object(CredentialsFile { credentials }) = parse_yaml(&yaml)?;
+    let Object(CredentialsFile { credentials }) = deserialize_yaml(&yaml)?;
     let mut drafts = Drafts::default();
     for (number, Object(entry)) in (1..).zip(credentials) {
         let added = entry.draft(&yaml).and_then(|draft| drafts.add(draft));

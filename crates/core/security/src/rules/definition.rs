@@ -122,7 +122,7 @@ struct RuleLists {
     rules: Field<Vec<Object<RuleDefinition>>>,
 }
 
-// Here and for `filter`, a plain `String` would read YAML's `null` as a text of four letters.
+// Here and for `filter`, the `Option` lets `into_rules` report an item without a value.
 type Patterns = Field<Vec<Option<String>>>;
 
 #[derive(Deserialize)]

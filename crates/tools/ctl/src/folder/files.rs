@@ -6,20 +6,20 @@ use std::rc::Rc;
 use std::{fs, io};
 
 use serde_json::Value;
+use sluice_settings::{YamlError, YamlNode, parse_yaml};
 
 use super::kinds::{KINDS, Kind};
 use super::shape::unknown_key;
-use super::yaml::{self, below, descendants, keys_of};
+use super::yaml::{below, descendants, keys_of, to_json};
 use crate::error::CtlError;
 
 /// This also ends a cycle of links.
 const MAX_FOLDER_DEPTH: usize = 8;
-/// Finding a line takes another pass over its file.
 const SHOWN_MISTAKES: usize = 20;
 
 struct File {
     path: PathBuf,
-    text: String,
+    root: YamlNode,
 }
 
 /// A value in a file.
@@ -39,7 +39,7 @@ impl Place {
     }
 
     pub(super) fn describe(&self) -> String {
-        format!("{}:{}", self.file.path.display(), yaml::line_of(&self.file.text, &self.pointer))
+        format!("{}:{}", self.file.path.display(), self.file.root.line_at(&keys_of(&self.pointer)))
     }
 }
 
@@ -106,18 +106,23 @@ impl Folder {
         let paths = if path.is_file() { vec![path.to_owned()] } else { yaml_files(path)? };
         for path in paths {
             let text = sluice_user_files::read_text(&path).map_err(file_error(&path))?;
-            let place = Place { file: Rc::new(File { path, text }), pointer: String::new() };
-            match yaml::parse(&place.file.text) {
-                Ok(Value::Null) => {}
-                Ok(Value::Object(lists)) => {
+            let (value, root) = match parse_yaml(&text).and_then(|root| Ok((to_json(&root)?, root)))
+            {
+                Ok(parsed) => parsed,
+                Err(YamlError { line, problem }) => {
+                    mistakes.add_with(|| format!("{}:{line}: {problem}", path.display()));
+                    continue;
+                }
+            };
+            let place = Place { file: Rc::new(File { path, root }), pointer: String::new() };
+            match value {
+                Value::Null => {}
+                Value::Object(lists) => {
                     for (key, list) in lists {
                         folder.add(&key, list, &place.inner(&below("", &key)), &mut mistakes);
                     }
                 }
-                Ok(_) => mistakes.add(&place, "expected a key such as `credentials:` with a list"),
-                Err((line, error)) => {
-                    mistakes.add_with(|| format!("{}:{line}: {error}", place.file.path.display()));
-                }
+                _ => mistakes.add(&place, "expected a key such as `credentials:` with a list"),
             }
         }
         mistakes.expect_none()?;

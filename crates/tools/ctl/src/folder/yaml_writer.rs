@@ -1,5 +1,5 @@
-//! Writes YAML that every parser reads in the same way. The library's writer leaves `no` unquoted,
-//! and does not escape U+0085, which its own parser then reads as a space.
+//! Writes YAML that every parser reads in the same way. The writer of `serde_yaml_ng` leaves `no`
+//! unquoted, and does not escape U+0085, which a parser of YAML 1.1 then reads as a space.
 
 use serde_json::Value;
 
