@@ -53,6 +53,7 @@ mod config;
 mod credentials;
 mod durable_put;
 mod errors;
+mod expiring_cache;
 mod installation_key;
 pub mod json_row;
 mod judge;

@@ -21,7 +21,7 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
     }
 
     /// A full cache drops arbitrary entries. Devices report in turns, so the entry that was used
-    /// least recently would be needed next.
+    /// least recently would be needed next, and an LRU cache would never have a hit.
     pub(crate) fn insert(&mut self, key: K, value: V, bytes: usize) {
         let bytes = bytes + ENTRY_BYTES;
         self.bytes -= self.entries.remove(&key).map_or(0, |(_, bytes)| bytes);
@@ -70,5 +70,31 @@ impl<V: Clone> FairCache<V> {
         self.bytes -= part.bytes;
         part.insert(key, value, bytes);
         self.bytes += part.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cache_has_hits_although_keys_come_in_turns() {
+        let mut cache = Cache::new();
+        let mut hits = 0;
+        for key in (0..101_u32).cycle().take(1010) {
+            match cache.get(&key) {
+                Some(()) => hits += 1,
+                None => cache.insert(key, (), MAX_BYTES / 100 - ENTRY_BYTES),
+            }
+        }
+        assert!(hits > 500 && cache.entries.len() == 100, "{hits}");
+    }
+
+    #[test]
+    fn one_holder_cannot_displace_the_entries_of_a_smaller_one() {
+        let mut cache = FairCache::new();
+        cache.insert((1, 0), 'a', 1);
+        (0..1000).for_each(|key| cache.insert((2, key), 'b', MAX_BYTES / 100));
+        assert_eq!(cache.get(&(1, 0)), Some('a'));
     }
 }

@@ -9,21 +9,18 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::endpoint::Answer;
+use crate::expiring_cache::ExpiringCache;
 
-/// The cache holds two generations of this size. When the newer one is full, the older one goes.
-const GENERATION_ENTRIES: usize = 50_000;
+const MAX_ANSWERS: usize = 100_000;
 
 /// A digest of the values that a request contains.
 pub(super) type Key = [u8; 32];
 
-type ByKey<T> = HashMap<Key, T, ahash::RandomState>;
 type Outcome = Arc<OnceCell<Result<Answer, String>>>;
 
 pub(super) struct AnswerCache {
-    ttl: Duration,
-    /// The newer one comes first. Each answer has its time of expiry.
-    generations: Mutex<[ByKey<(Instant, Answer)>; 2]>,
-    in_flight: Mutex<ByKey<Outcome>>,
+    answers: ExpiringCache<Key, Answer>,
+    in_flight: Mutex<HashMap<Key, Outcome, ahash::RandomState>>,
 }
 
 /// One caller's share in a request. It is `None` only while it is dropped.
@@ -31,12 +28,11 @@ struct Share<'a>(&'a AnswerCache, Key, Option<Outcome>);
 
 impl AnswerCache {
     pub(super) fn new(ttl: Duration) -> Self {
-        Self { ttl, generations: Mutex::default(), in_flight: Mutex::default() }
+        Self { answers: ExpiringCache::new(ttl, MAX_ANSWERS), in_flight: Mutex::default() }
     }
 
     pub(super) fn get(&self, key: &Key) -> Option<Answer> {
-        let (expires, answer) = *self.generations.lock().iter().find_map(|it| it.get(key))?;
-        (Instant::now() < expires).then_some(answer)
+        self.answers.get(key)
     }
 
     /// Failures are shared, but not cached. Cancel safe: yes, another caller then sends the request.
@@ -57,15 +53,7 @@ impl AnswerCache {
     }
 
     fn insert(&self, key: Key, answer: Answer) {
-        if self.ttl.is_zero() {
-            return;
-        }
-        let [newer, older] = &mut *self.generations.lock();
-        if newer.len() >= GENERATION_ENTRIES {
-            std::mem::swap(newer, older);
-            newer.clear();
-        }
-        newer.insert(key, (Instant::now() + self.ttl, answer));
+        self.answers.insert(key, answer, Instant::now(), 1);
     }
 }
 
@@ -95,10 +83,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_cache_is_limited_and_expires() {
-        let (cache, count) = (AnswerCache::new(Duration::from_secs(1)), 2 * GENERATION_ENTRIES);
+        let (cache, count) = (AnswerCache::new(Duration::from_secs(1)), MAX_ANSWERS);
         (0..=count).for_each(|number| cache.insert(key(number), Answer::Allow));
         let known = || (0..=count).filter(|number| cache.get(&key(*number)).is_some()).count();
-        assert_eq!((known(), cache.get(&key(0))), (GENERATION_ENTRIES + 1, None));
+        assert_eq!((known(), cache.get(&key(0))), (MAX_ANSWERS, None));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(known(), 0);
     }

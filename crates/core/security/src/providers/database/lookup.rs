@@ -8,6 +8,7 @@ use sluice_limits::source_of;
 use sluice_telemetry::clock;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cache::cached_bytes;
 use super::config::NoMatch;
 use super::convention::Account;
 use super::query::{Argument, Field, Query};
@@ -138,7 +139,8 @@ impl Database {
         }
         let asked = Instant::now();
         let rows = Arc::new(self.ask(login, &query.statement, &key.1).await?);
-        self.cache.insert(key, asked, &rows);
+        let bytes = cached_bytes(&key.1, &rows);
+        self.cache.insert(key, Arc::clone(&rows), asked, bytes);
         Ok(rows)
     }
 

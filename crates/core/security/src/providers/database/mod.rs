@@ -31,7 +31,7 @@ use super::{AuthOutcome, Authenticator, Built, Provider, checked};
 use crate::credentials::identity::ConnectAttempt;
 use crate::passwords::hashing::Busy;
 use crate::rules::permissions::{AuthRules, MAX_RULES};
-use cache::Cache;
+use cache::{CACHE_BYTES, Cache};
 use config::{Config, ConventionName, Source};
 use convention::{Convention, Queries};
 use query::Field;
@@ -152,7 +152,7 @@ impl Database {
             ConfigError::CaCertificates(_) => format!("caCert: {error}"),
             ConfigError::ClientCertificate(_) => format!("cert: {error}"),
         })?;
-        let cache = Cache::new(Duration::from_millis(config.cache_ttl_ms));
+        let cache = Cache::new(Duration::from_millis(config.cache_ttl_ms), CACHE_BYTES);
         let (outage, failure) = Default::default();
         Ok(Self { config, driver, server, turns, convention, queries, cache, outage, failure })
     }

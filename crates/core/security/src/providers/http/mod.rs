@@ -40,6 +40,7 @@ use crate::credentials::credential::{ClientType, random};
 use crate::credentials::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
+use crate::expiring_cache::ExpiringCache;
 use crate::passwords::hashing::Busy;
 use dialect::Dialect;
 use request::{FilledRequest, RequestTemplate, read_method};
@@ -56,7 +57,7 @@ const HTTP_AUTH_FAILURES: u32 = 3;
 /// How long the HTTP authentication service is not called after [`HTTP_AUTH_FAILURES`] failures.
 /// During this time, clients are refused with 0x88 (v3: 3).
 const HTTP_AUTH_PAUSE_MS: u64 = 1000;
-/// Entries in the cache of responses from the HTTP authentication service. A full cache is cleared.
+/// Entries in the cache of responses from the HTTP authentication service.
 const PASSWORD_CACHE_ENTRIES: usize = 10_000;
 
 pub(super) const NAME: &str = "HTTP";
@@ -165,8 +166,7 @@ struct HttpAuthenticator {
     turns: TenantTurns,
     waiting: Mutex<WaitingClients>,
     /// Recent decisions, by a keyed hash of the client's data.
-    cache: Mutex<HashMap<[u8; 32], (Instant, Decision), ahash::RandomState>>,
-    cache_ttl: Duration,
+    cache: ExpiringCache<[u8; 32], Decision>,
     /// The random key for the hashes in `cache`.
     pepper: [u8; 32],
     circuit_breaker: Mutex<CircuitBreaker>,
@@ -252,8 +252,7 @@ impl HttpAuthenticator {
             permits: Semaphore::new(config.max_parallel),
             turns: TenantTurns::new(config.max_parallel.min(HTTP_AUTH_WAITING_CLIENTS / 4)),
             waiting: Mutex::default(),
-            cache: Mutex::default(),
-            cache_ttl: config.cache_ttl,
+            cache: ExpiringCache::new(config.cache_ttl, PASSWORD_CACHE_ENTRIES),
             pepper: random(),
             circuit_breaker: Mutex::new(CircuitBreaker::Closed(0)),
             probe: Semaphore::new(1),
@@ -403,20 +402,13 @@ impl HttpAuthenticator {
     }
 
     fn cached(&self, key: &[u8; 32]) -> Option<Decision> {
-        let cache = self.cache.lock();
-        let (since, decision) = cache.get(key)?;
-        (since.elapsed() < self.cache_ttl && !decision.has_expired()).then(|| decision.clone())
+        self.cache.get(key).filter(|decision| !decision.has_expired())
     }
 
     fn add_to_cache(&self, key: [u8; 32], decision: &Decision) {
-        if self.cache_ttl.is_zero() || matches!(decision, Decision::Skipped(_)) {
-            return;
+        if !matches!(decision, Decision::Skipped(_)) {
+            self.cache.insert(key, decision.clone(), Instant::now(), 1);
         }
-        let mut cache = self.cache.lock();
-        if cache.len() >= PASSWORD_CACHE_ENTRIES {
-            cache.clear();
-        }
-        cache.insert(key, (Instant::now(), decision.clone()));
     }
 }
 
