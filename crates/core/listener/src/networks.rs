@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// A list of networks, each as its address and its prefix length in bits.
+use ipnet::IpNet;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Networks(Vec<(IpAddr, u8)>);
+pub struct Networks(Vec<IpNet>);
 
 impl Networks {
     /// Returns `None` if the text is invalid. An address with bits outside its prefix, such as
@@ -17,16 +18,7 @@ impl Networks {
     /// An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.0.iter().any(|(network, bits)| match (network, address) {
-            (IpAddr::V4(network), IpAddr::V4(address)) => {
-                let mask = mask(*bits, 32) as u32;
-                network.to_bits() == address.to_bits() & mask
-            }
-            (IpAddr::V6(network), IpAddr::V6(address)) => {
-                network.to_bits() == address.to_bits() & mask(*bits, 128)
-            }
-            (IpAddr::V4(_) | IpAddr::V6(_), _) => false,
-        })
+        self.0.iter().any(|network| network.contains(&address))
     }
 
     /// Searches the entries of `X-Forwarded-For` from the end, and returns the first address that is
@@ -54,25 +46,11 @@ pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
     ip.ok().map(|ip| ip.to_canonical())
 }
 
-/// A mask for the first `bits` of an address with `width` bits.
-fn mask(bits: u8, width: u32) -> u128 {
-    match width - u32::from(bits) {
-        128 => 0,
-        zeros => u128::MAX << zeros,
-    }
-}
-
-fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
-    let (address, bits) = match text.split_once('/') {
-        Some((address, bits)) => (address, Some(bits.parse::<u8>().ok()?)),
-        None => (text, None),
-    };
-    let address: IpAddr = address.parse().ok()?;
-    let width = if address.is_ipv4() { 32 } else { 128 };
-    let bits = bits.unwrap_or(width);
-    // A network contains its own address only if no bits are set outside the prefix.
-    let network = Networks(vec![(address, bits)]);
-    (bits <= width && network.contains(address)).then_some((address, bits))
+fn parse_network(text: &str) -> Option<IpNet> {
+    let network = text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()).ok()?;
+    // A network of IPv4-mapped addresses would contain no client.
+    (network == network.trunc() && network.addr() == network.addr().to_canonical())
+        .then_some(network)
 }
 
 #[cfg(test)]
@@ -111,7 +89,15 @@ mod tests {
 
     #[test]
     fn invalid_networks_are_rejected() {
-        for bad in ["10.0.0.0/33", "10.0.0.1/8", "here", "::1/129", "10.0.0.0/", "10.0/8"] {
+        for bad in [
+            "10.0.0.0/33",
+            "10.0.0.1/8",
+            "here",
+            "::1/129",
+            "10.0.0.0/",
+            "10.0/8",
+            "::ffff:10.0.0.1",
+        ] {
             assert_eq!(Networks::parse(bad), None, "{bad}");
         }
     }
