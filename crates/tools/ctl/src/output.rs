@@ -3,12 +3,11 @@
 use std::cell::Cell;
 use std::io::{self, IsTerminal, Write};
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use serde_json::Value;
-use time::macros::format_description;
-use time::{OffsetDateTime, UtcOffset};
 
 use super::error::CtlError;
-use super::periods::local_offset;
 
 /// Cells are padded to at most this width, so that one long topic does not widen every row. Longer
 /// values are still printed in full. `format!` panics if a width exceeds 65,535.
@@ -17,14 +16,14 @@ const MAX_COLUMN_WIDTH: usize = 256;
 pub(crate) struct Output {
     json: bool,
     /// Times are shown in the time zone of the user.
-    offset_at: fn(OffsetDateTime) -> UtcOffset,
+    zone: TimeZone,
     /// Nobody reads standard output any more.
     is_closed: Cell<bool>,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, offset_at: local_offset, is_closed: Cell::new(false) }
+        Self { json, zone: TimeZone::system(), is_closed: Cell::new(false) }
     }
 
     pub(crate) fn line(&self, text: &str) -> Result<(), CtlError> {
@@ -168,13 +167,11 @@ impl Output {
     }
 
     /// Formats milliseconds since 1970 as a local time. Returns an empty string for null, and for
-    /// times after the year 9999.
+    /// times from the last day of the year 9999 on.
     pub(crate) fn time(&self, ms: &Value) -> String {
-        let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
-        let time = ms.as_i64().and_then(|ms| OffsetDateTime::from_unix_timestamp(ms / 1000).ok());
-        let time = time.and_then(|time| time.checked_to_offset((self.offset_at)(time)));
-        let time = time.and_then(|time| time.format(&format).ok());
-        time.unwrap_or_default()
+        let time = ms.as_i64().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let local = time.map(|time| self.zone.to_datetime(time));
+        local.map(|local| local.strftime("%F %T").to_string()).unwrap_or_default()
     }
 }
 
@@ -225,7 +222,7 @@ mod tests {
 
     #[test]
     fn times_and_control_characters_are_readable() {
-        let output = Output { offset_at: |_| UtcOffset::UTC, ..Output::new(false) };
+        let output = Output { zone: TimeZone::UTC, ..Output::new(false) };
         assert_eq!(output.time(&1_797_744_444_576_u64.into()), "2026-12-20 05:27:24");
         assert_eq!(output.time(&Value::Null), "");
         assert_eq!(printable("a\u{1b}[2Kb"), "a\\u{1b}[2Kb");
@@ -244,8 +241,7 @@ mod tests {
     /// The last second of the year 9999 is a common way to say that a block never expires.
     #[test]
     fn a_local_time_after_the_year_9999_is_left_empty() {
-        let offset_at = |_| UtcOffset::from_hms(1, 0, 0).expect("a valid offset");
-        let output = Output { offset_at, ..Output::new(false) };
+        let output = Output { zone: TimeZone::fixed(jiff::tz::offset(1)), ..Output::new(false) };
         assert_eq!(output.time(&253_402_300_799_000_u64.into()), "");
     }
 }
