@@ -2,6 +2,7 @@
 //!
 //! A timestamp is text here. The interpreter's own type needs a database of time zones.
 
+use base16ct::lower::encode_string;
 use cel::common::types::DYN_TYPE;
 use cel::common::value::CowVal;
 use cel::{Env, ExecutionError, Value};
@@ -16,7 +17,7 @@ const TIME: &str = "expected a Unix time, or text such as 2026-01-01T00:00:00Z";
 
 /// The name of each function, and its error.
 const FUNCTIONS: [(&str, Function, &str); 4] = [
-    ("hex", |value| Some(hex(as_bytes(value)?).into()), "expected bytes or a string"),
+    ("hex", |value| Some(encode_string(as_bytes(value)?).into()), "expected bytes or a string"),
     ("timestamp", |value| Some(format_exactly(as_time(value)?)?.into()), TIME),
     ("unixMillis", unix_millis, TIME),
     ("xmlEscape", xml_escape, "expected a string"),
@@ -39,11 +40,6 @@ fn call<'b, 'v, const INDEX: usize>(
         value => function(&value).ok_or_else(|| ExecutionError::function_error(name, error))?,
     };
     Ok(CowVal::Owned(result.try_into()?))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 fn unix_millis(value: &Value) -> Option<Value> {

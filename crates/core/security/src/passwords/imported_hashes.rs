@@ -19,7 +19,7 @@ use base64::prelude::BASE64_STANDARD;
 use subtle::ConstantTimeEq;
 
 use super::django::{self, ScryptHash};
-use super::hash_function::{HashFunction, from_hex, to_hex};
+use super::hash_function::HashFunction;
 use super::pbkdf2_hash::{MIN_HASH_BYTES, Pbkdf2Hash};
 
 /// Iterations of an imported PBKDF2 hash. Other password checks wait while one is computed, so
@@ -157,8 +157,8 @@ impl ImportedHash {
             Self::Pbkdf2(hash) => hash.matches(password),
             Self::EitherPbkdf2(hashes) => hashes.iter().any(|hash| hash.matches(password)),
             Self::Bcrypt { text, is_of_sha256: true, .. } => {
-                bcrypt::verify(to_hex(&HashFunction::Sha256.digest(password)), text)
-                    .unwrap_or(false)
+                let digest = base16ct::lower::encode_string(&HashFunction::Sha256.digest(password));
+                bcrypt::verify(digest, text).unwrap_or(false)
             }
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
             Self::Scrypt(hash) => hash.matches(password),
@@ -216,7 +216,7 @@ impl SaltAndHash {
     }
 
     fn hexadecimal(salt: &str, hash: &str) -> Option<Self> {
-        Self { salt: salt.into(), hash: from_hex(hash.as_bytes())? }.if_long_enough()
+        Self { salt: salt.into(), hash: base16ct::mixed::decode_vec(hash).ok()? }.if_long_enough()
     }
 
     fn if_long_enough(self) -> Option<Self> {

@@ -18,7 +18,7 @@ use ring::hmac;
 use sluice_storage::{Row, Table};
 use subtle::ConstantTimeEq;
 
-use super::hash_function::{HashFunction, to_hex};
+use super::hash_function::HashFunction;
 use super::login_key::LoginKey;
 use crate::credentials::credential::{Credential, random};
 
@@ -124,7 +124,8 @@ impl KeyedHashes {
             );
         }
         let digest = HashFunction::Sha256.digest(user.as_bytes());
-        let id = format!("{DATABASE_PREFIX}{}", to_hex(&digest[..TAG_BYTES]));
+        let id =
+            format!("{DATABASE_PREFIX}{}", base16ct::lower::encode_string(&digest[..TAG_BYTES]));
         rows.push(Row { value: Some(hash.encode()), ..tombstone(&id) });
         rows.iter().for_each(|row| self.set(&row.key, row.value.as_deref()));
         if self.login_key.get().is_some() { rows } else { Vec::new() }

@@ -44,7 +44,7 @@ impl LoginKey {
         if !path.try_exists()? {
             // Only its owner can read a temporary file.
             let mut file = NamedTempFile::new_in(folder_of(path))?;
-            writeln!(file, "{}", random::<32>().map(|byte| format!("{byte:02x}")).concat())?;
+            writeln!(file, "{}", base16ct::lower::encode_string(&random::<32>()))?;
             file.as_file().sync_all()?;
             match file.persist_noclobber(path) {
                 Ok(_) => File::open(folder_of(path))?.sync_all()?,

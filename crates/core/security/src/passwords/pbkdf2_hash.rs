@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD};
 use subtle::ConstantTimeEq;
 
-use super::hash_function::{HashFunction, to_hex};
+use super::hash_function::HashFunction;
 
 /// Shorter hashes are rejected, because a wrong password could match them by chance.
 pub(crate) const MIN_HASH_BYTES: usize = 16;
@@ -75,7 +75,8 @@ impl fmt::Display for Pbkdf2Hash {
         match (self.function, std::str::from_utf8(&self.salt)) {
             (HashFunction::Sha512, _) => write!(f, "$7${iterations}${salt}${hash}"),
             (HashFunction::Sha256, Ok(salt)) => {
-                write!(f, "$emqx-pbkdf2-sha256${iterations}${salt}${}", to_hex(&self.hash))
+                let hash = base16ct::lower::encode_string(&self.hash);
+                write!(f, "$emqx-pbkdf2-sha256${iterations}${salt}${hash}")
             }
             (function, _) => write!(f, "PBKDF2${}${iterations}${salt}${hash}", function.name()),
         }

@@ -3,7 +3,6 @@
 
 use tokio_postgres::types::{Oid, Type};
 
-use crate::functions::hex;
 use crate::output::Output;
 use crate::time::{format_exactly, from_unix};
 
@@ -35,7 +34,9 @@ impl ColumnType {
     /// `payload` is set if `value` stands for the whole payload.
     pub(super) fn adapt(self, value: Output, payload: Option<&[u8]>) -> Output {
         let text = match self {
-            Self::Bytes => payload.or(as_bytes(&value)).map(|bytes| format!("\\x{}", hex(bytes))),
+            Self::Bytes => payload
+                .or(as_bytes(&value))
+                .map(|bytes| format!("\\x{}", base16ct::lower::encode_string(bytes))),
             Self::Integer => whole_number(&value.text()),
             Self::Time => from_unix(&value.text())
                 .filter(|time| PLAUSIBLE_YEARS.contains(&time.year()))

@@ -5,7 +5,7 @@ use subtle::ConstantTimeEq;
 
 use super::config::{Config, ConventionName, HashName, SaltEncoding, SaltPosition};
 use crate::passwords::django::in_common_form;
-use crate::passwords::hash_function::{HashFunction, from_hex};
+use crate::passwords::hash_function::HashFunction;
 use crate::passwords::hashing::hash_error;
 use crate::passwords::imported_hashes::ImportedHash;
 use crate::passwords::pbkdf2_hash::Pbkdf2Hash;
@@ -64,7 +64,7 @@ impl RowHash {
             HashName::Sha => Self::digest(hash, &[HashFunction::Sha], salts),
             HashName::Sha256 => Self::digest(hash, &[HashFunction::Sha256], salts),
             HashName::Sha512 => Self::digest(hash, &[HashFunction::Sha512], salts),
-            HashName::Pbkdf2 => from_hex(hash).and_then(|hash| {
+            HashName::Pbkdf2 => base16ct::mixed::decode_vec(hash).ok().and_then(|hash| {
                 let (function, iterations) = config.pbkdf2();
                 let hash = Pbkdf2Hash::new(function, iterations, salt.into(), hash)?;
                 Some(Self::Slow(hash.to_string()))
@@ -81,7 +81,7 @@ impl RowHash {
     }
 
     fn digest(hex: &[u8], functions: &[HashFunction], salts: [Vec<u8>; 2]) -> Option<Self> {
-        let hash = from_hex(hex)?;
+        let hash = base16ct::mixed::decode_vec(hex).ok()?;
         (hash.len() == functions.last()?.output_bytes())
             .then(|| Self::Cheap(CheapHash { salts, functions: functions.into(), hash }))
     }
