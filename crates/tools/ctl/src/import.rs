@@ -49,10 +49,6 @@ pub(crate) fn import_credentials(
     if text.trim().is_empty() {
         return Err(file_error("the file is empty"));
     }
-    // A release without tenants would ignore the field `tenant`, but refuses such a column.
-    if tenant.is_some() {
-        client.post(PATH, &json!({ "file": "name,tenant", "checkOnly": true }))?;
-    }
     let header_line = find_header(client, &text, output)?;
     let mut lines = (1..).zip(text.lines());
     let header = lines.find(|(number, _)| *number == header_line);
