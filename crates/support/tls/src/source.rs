@@ -67,7 +67,12 @@ impl Pem {
     pub(crate) fn sections(&self) -> Result<Vec<pem::Pem>, String> {
         let sections = match self {
             Pem::File(path) => read_pem_sections(path),
-            Pem::Text(text) => parse_pem(text),
+            // Stored integrations and providers can have escaped or doubled line breaks.
+            Pem::Text(text) => {
+                let text = text.replace("\\r", "\n").replace("\\n", "\n");
+                let lines = text.lines().filter(|line| !line.trim().is_empty());
+                parse_pem(&Vec::from_iter(lines).join("\n"))
+            }
         };
         sections.map_err(|error| self.error(error))
     }
@@ -125,4 +130,17 @@ pub fn certificate_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     files.retain(|path| path.is_file());
     files.sort();
     Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_text_can_have_escaped_or_doubled_line_breaks() {
+        for line_end in ["\\n", "\\r\\n", "\n\n", "\r\n\r\n"] {
+            let text = "-----BEGIN K-----\nQUJD\nRA==\n-----END K-----\n".replace('\n', line_end);
+            assert_eq!(Pem::Text(text).sections(), Ok(vec![pem::Pem::new("K", b"ABCD".to_vec())]));
+        }
+    }
 }
