@@ -1,8 +1,9 @@
 //! Decides where a redirect leads, and whether to follow it.
 
+use hyper::Method;
 use hyper::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
-use hyper::{Method, Uri};
-use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use percent_encoding::{CONTROLS, percent_encode};
+use url::Url;
 
 use super::url::{Origin, split_url};
 
@@ -35,41 +36,20 @@ impl Redirects {
         path: &str,
         location: &HeaderValue,
     ) -> Result<(Origin, String), &'static str> {
-        const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
-        let url = resolve(from, path, &percent_encode(location.as_bytes(), ESCAPED).to_string());
-        let to = Origin::parse(&url)?;
+        let location = percent_encode(location.as_bytes(), CONTROLS).to_string();
+        let base = Url::parse(&from.url(path)).map_err(|_| "invalid URL")?;
+        let next = base.join(&location).map_err(|_| "invalid URL")?;
+        let to = Origin::parse(next.as_str())?;
+        // `Url` can spell the same host differently, for example an IPv6 address.
+        let to = if next.origin() == base.origin() { from.clone() } else { to };
         if from.is_encrypted() && !to.is_encrypted() {
             return Err("it leads from HTTPS to HTTP");
         }
         if self == Self::SameOrigin && to != *from {
             return Err("it leads to another origin, and the body may contain a secret");
         }
-        Ok((to, split_url(&url).1))
+        Ok((to, split_url(next.as_str()).1))
     }
-}
-
-/// Makes `location` absolute (RFC 3986, section 5.2).
-fn resolve(origin: &Origin, path: &str, location: &str) -> String {
-    if location.parse::<Uri>().is_ok_and(|url| url.scheme().is_some()) {
-        return location.to_owned();
-    }
-    let path = path.split('?').next().unwrap_or_default();
-    match location.as_bytes() {
-        [b'/', b'/', ..] => format!("{}:{location}", origin.scheme()),
-        [b'/', ..] => origin.url(location),
-        [] | [b'?' | b'#', ..] => origin.url(&format!("{path}{location}")),
-        _ => {
-            let (mut folder, mut rest) = (parent(path), location.trim_start_matches("./"));
-            while let Some(below) = rest.strip_prefix("../") {
-                (folder, rest) = (parent(folder), below);
-            }
-            origin.url(&format!("{folder}/{rest}"))
-        }
-    }
-}
-
-fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 /// The headers for another origin. An API key can have any name, so only known headers remain.
@@ -97,12 +77,21 @@ mod tests {
             ("?y", "https://a/b/c/d?y"),
             ("g/h", "https://a/b/c/g/h"),
             ("./g", "https://a/b/c/g"),
+            ("g/../h", "https://a/b/c/h"),
+            ("#top", "https://a/b/c/d?q=/"),
             ("../g", "https://a/b/g"),
             ("../../../g", "https://a/g"),
             ("/é g", "https://a/%C3%A9%20g"),
         ] {
             assert_eq!(follow(Redirects::AnyOrigin, location), Ok(url.to_owned()));
         }
+    }
+
+    #[test]
+    fn a_relative_location_keeps_the_origin_in_any_spelling() {
+        let origin = Origin::parse("http://[0::1]").unwrap();
+        let next = Redirects::SameOrigin.follow(&origin, "/a", &HeaderValue::from_static("b"));
+        assert_eq!(next, Ok((origin, "/b".to_owned())));
     }
 
     #[test]
