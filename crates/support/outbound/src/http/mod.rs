@@ -2,6 +2,16 @@
 //!
 //! Each request has a timeout and a maximum response size. The client reuses connections, and uses
 //! the proxy that the environment names. It stores no cookies.
+//!
+//! It uses hyper's connections directly, because reqwest cannot do the following:
+//!
+//! * Close idle connections while a request waits. A server with one thread, such as Python's
+//!   `http.server`, answers no new connection while an older one is open. Replacing the client does
+//!   not help, because the waiting request keeps the old pool alive. hyper-util's client has the
+//!   same limit. See `a_server_with_one_thread_gets_the_requests_of_all_clients`.
+//! * Send a path unchanged. See `a_path_is_sent_unchanged`.
+//! * Give a proxy the address that the filter has checked, and use the name only for TLS. reqwest
+//!   lets the proxy resolve the name. See `the_address_filter_covers_servers_behind_a_proxy`.
 
 mod error;
 mod pool;
@@ -108,6 +118,7 @@ impl HttpClient {
             let request = route.request(method.clone(), &path, all_headers.clone(), body.clone());
             let exchange = self.exchange(&pool, request.ok_or(RequestError::InvalidPath)?);
             let response = timeout_at(deadline, exchange).await.unwrap_or_else(|_| {
+                // A firewall may have silently dropped the other connections too.
                 pool.retire_connections();
                 Err(RequestError::Timeout(self.config.timeout))
             })?;

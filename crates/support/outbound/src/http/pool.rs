@@ -1,10 +1,4 @@
-//! Reuses connections.
-//!
-//! hyper-util's pool cannot close its idle connections on demand, which two cases need:
-//!
-//! * After a timeout, a firewall may have silently dropped all of them.
-//! * A server with one thread, such as Python's `http.server`, answers no new connection while an
-//!   older one is open. That connection may even belong to another client of this process.
+//! Reuses connections, and closes idle ones on demand.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -162,7 +156,8 @@ impl Pool {
         Ok((response, connection))
     }
 
-    /// Frees the server's threads for a new connection.
+    /// Frees the server's threads for a new connection. The connections that occupy them may belong
+    /// to another client of this process.
     async fn hand_over(&self) -> Infallible {
         let started = Instant::now();
         loop {

@@ -32,7 +32,7 @@ impl Proxy {
         let name = if origin.is_encrypted() { "HTTPS_PROXY" } else { "HTTP_PROXY" };
         let Some(url) = read(name) else { return Ok(None) };
         let exceptions = read("NO_PROXY").unwrap_or_default().replace("*.", ".");
-        // `Matcher` knows no ports, and does not apply `*` to IP addresses.
+        // `Matcher` knows no ports. With `*`, the proxy's URL need not be valid.
         let names_origin = |entry: &str| entry == "*" || entry == origin.host_and_port();
         if origin.is_this_machine() || exceptions.split(',').map(str::trim).any(names_origin) {
             return Ok(None);

@@ -110,6 +110,21 @@ async fn the_address_filter_covers_names_and_literals() {
     service.assert_no_new_connection();
 }
 
+/// A browser's URL parser would remove the dot segments, and escape the quotes.
+#[tokio::test]
+async fn a_path_is_sent_unchanged() {
+    const PATH: &str = "/a/../b/%2E/c?name='d'";
+    let service = Service::start().await;
+    let client = service.client(|_| ());
+    let request = task::spawn("request", async move {
+        client.request(Method::GET, PATH, HeaderMap::new(), Bytes::new()).await
+    });
+    let (mut stream, _) = service.0.accept().await.unwrap();
+    let head = read_request(&mut stream).await;
+    assert!(head.starts_with(&format!("GET {PATH} HTTP/1.1\r\n")), "{head}");
+    answer(&mut stream, NO_CONTENT, request).await.unwrap();
+}
+
 #[tokio::test]
 async fn redirects_are_not_followed_by_default() {
     let (service, other) = (Service::start().await, Service::start().await);
