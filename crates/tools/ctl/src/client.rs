@@ -305,7 +305,36 @@ pub(crate) fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    fn a_refused_body_is_not_sent_and_the_path_is_unchanged() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = Some(format!("http://{}", listener.local_addr().unwrap()));
+        let server = std::thread::spawn(move || {
+            let (stream, _) = listener.accept().unwrap();
+            let mut lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<_> = lines.by_ref().take_while(|line| !line.is_empty()).collect();
+            (&stream).write_all(b"HTTP/1.1 413 Too Large\r\ncontent-length: 0\r\n\r\n").unwrap();
+            let body_bytes: usize = lines.map(|line| line.len()).sum();
+            (head, body_bytes)
+        });
+        let args = ConnectionArgs { url, token: None, context: None, ca: None };
+        let mut client = Client::new(&args, Contexts::default()).unwrap();
+        // By default, ureq sends the body if the server is silent for a second.
+        let config = Agent::config_builder().timeout_await_100(None);
+        let config = config.http_status_as_error(false).proxy(None).build();
+        client.agent = crate::https::agent(config, None).unwrap();
+        let error =
+            client.put("/api/schemas/..", &json!("x".repeat(LARGE_BODY_BYTES))).unwrap_err();
+        assert!(error.to_string().ends_with("answered with status 413"), "{error}");
+        drop(client);
+        let (head, body_bytes) = server.join().unwrap();
+        assert_eq!((head[0].as_str(), body_bytes), ("PUT /api/schemas/.. HTTP/1.1", 0));
+    }
 
     /// By default, ureq reads at most 10 MiB.
     #[test]

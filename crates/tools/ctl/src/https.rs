@@ -1,5 +1,8 @@
 //! TLS for the HTTP client. Unlike ureq's own connector, this accepts the same certificates as the
 //! broker does, such as a self-signed one.
+//!
+//! reqwest would need no connector, but it does not wait for `100 Continue`, and resolves the name
+//! `..` to another route. See `a_refused_body_is_not_sent_and_the_path_is_unchanged`.
 
 use std::fmt;
 use std::io::{self, Read, Write};
