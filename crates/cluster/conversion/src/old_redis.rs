@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use redis::{Cmd, FromRedisValue, cmd};
 use sluice_storage::{Incarnation, LogIncarnation, QueueKey, QueuedMessage, StorageError};
-use sluice_storage_cluster::redis::{Redis, slot};
+use sluice_storage_cluster::Redis;
 use sluice_telemetry::fail_point;
 
 use crate::format_1::entry::EntryDecoder;
@@ -67,7 +67,6 @@ pub(crate) struct Entries<'a> {
 
 struct Keys<'a> {
     redis: &'a Redis,
-    slot: u16,
     names: [String; 4],
     identity: Vec<u8>,
 }
@@ -146,13 +145,13 @@ impl<'a> OldRedis<'a> {
     /// The console would otherwise show the old nodes as failed.
     pub(crate) async fn delete_node_reports(self) -> Result<(), StorageError> {
         let key = format!("{}{{sluice}}nodes", self.redis.settings().prefix);
-        self.redis.query(slot(b"sluice"), redis::pipe().del(key).ignore()).await
+        self.redis.query(&key, redis::pipe().del(&key).ignore()).await
     }
 
     fn keys(self, queue: &QueueKey) -> Keys<'a> {
         let keys = QueueKeys::new(queue);
         let names = keys.names(&self.redis.settings().prefix);
-        Keys { redis: self.redis, slot: slot(keys.tag.as_bytes()), names, identity: keys.identity }
+        Keys { redis: self.redis, names, identity: keys.identity }
     }
 }
 
@@ -197,7 +196,7 @@ impl Keys<'_> {
 
     async fn run<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, StorageError> {
         let (reply,) =
-            self.redis.query(self.slot, redis::pipe().add_command(command.clone())).await?;
+            self.redis.query(&self.names[0], redis::pipe().add_command(command.clone())).await?;
         Ok(reply)
     }
 

@@ -8,7 +8,7 @@ const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 
 pub(crate) struct QueueKeys {
     /// Puts all keys of the queue into one hash slot.
-    pub(crate) tag: String,
+    tag: String,
     /// Is stored with the queue: its kind, and its name or the digest of a long name.
     pub(crate) identity: Vec<u8>,
 }

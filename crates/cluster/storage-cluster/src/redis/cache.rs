@@ -10,7 +10,6 @@ use sluice_storage::{BoxFuture, StorageError};
 
 use super::query::{query, with_time_limit};
 use super::shards::{ConnectionPurpose, Shards};
-use super::slots::slot;
 
 /// Redis serves no other client during a command, and checks its memory limit only before it.
 const KEYS_PER_COMMAND: usize = 1000;
@@ -27,9 +26,13 @@ impl RedisCache {
         Self { shards }
     }
 
+    fn key(&self, shelf: &str) -> Vec<u8> {
+        format!("{}{{{}}}c", self.shards.settings.prefix, hash_tag(shelf)).into_bytes()
+    }
+
     fn command(&self, name: &str, shelf: &str) -> Cmd {
         let mut command = redis::cmd(name);
-        command.arg(format!("{}{{{}}}c", self.shards.settings.prefix, hash_tag(shelf)));
+        command.arg(self.key(shelf));
         command
     }
 
@@ -47,9 +50,8 @@ impl RedisCache {
     async fn run<T: FromRedisValue>(&self, shelf: &str, command: Cmd) -> Result<T, StorageError> {
         let mut commands = Pipeline::new();
         commands.add_command(command);
-        let slot = slot(hash_tag(shelf).as_bytes());
         let mut replies: Vec<redis::Value> =
-            query(&self.shards, slot, ConnectionPurpose::Values, &commands).await?;
+            query(&self.shards, &self.key(shelf), ConnectionPurpose::Values, &commands).await?;
         let reply = replies.pop().and_then(|reply| T::from_redis_value(reply).ok());
         reply.ok_or_else(|| StorageError::Unavailable("Redis sent an unexpected reply".into()))
     }
@@ -129,7 +131,7 @@ impl Cache for RedisCache {
 
     fn memory<'a>(&'a self, shelf: &'a str) -> BoxFuture<'a, Result<CacheMemory, StorageError>> {
         Box::pin(with_time_limit(&self.shards, async {
-            let shard = self.shards.of_slot(slot(hash_tag(shelf).as_bytes()));
+            let shard = self.shards.of_key(&self.key(shelf));
             self.shards.connection(&shard, ConnectionPurpose::General).await?.memory().await
         }))
     }

@@ -43,7 +43,6 @@ use self::operator_data::{ClusterNodeReports, EventStream};
 use self::shards::{ConnectionPurpose, Shards, monitor};
 
 pub use self::needs::RedisNeeds;
-pub use self::slots::slot;
 
 /// One node's connections to Redis.
 pub struct Redis {
@@ -86,13 +85,14 @@ impl Redis {
         &self.shards.settings
     }
 
-    /// Runs commands on the master of a slot, and returns the replies that are not ignored.
+    /// Runs commands on the master of `key`, and returns the replies that are not ignored. All
+    /// their keys must have the hash tag of `key`.
     pub async fn query<T: FromRedisValue>(
         &self,
-        slot: u16,
+        key: &str,
         commands: &Pipeline,
     ) -> Result<T, StorageError> {
-        query::query(&self.shards, slot, ConnectionPurpose::Values, commands).await
+        query::query(&self.shards, key.as_bytes(), ConnectionPurpose::Values, commands).await
     }
 
     /// Describes an unavailable master for the health check, if there is one.

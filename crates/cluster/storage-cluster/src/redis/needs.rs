@@ -11,7 +11,6 @@ use super::connection::MasterConnection;
 use super::info::ServerInfo;
 use super::permissions::Refusals;
 use super::shards::{ConnectionPurpose, Shard, Shards};
-use super::slots::slot;
 use crate::need::{UnmetNeed, shell_quote};
 use crate::redis_settings::{RedisKind, RedisSettings};
 
@@ -45,8 +44,7 @@ impl RedisNeeds {
 
     /// A key that looks like that of a shelf, in a slot of this shard.
     fn key_on(&self, shard: &Arc<Shard>) -> String {
-        let is_on_shard =
-            |tag: &String| Arc::ptr_eq(&self.shards.of_slot(slot(tag.as_bytes())), shard);
+        let is_on_shard = |tag: &String| Arc::ptr_eq(&self.shards.of_key(tag.as_bytes()), shard);
         let tag = (0..TAGS).map(|tag| tag.to_string()).find(is_on_shard).unwrap_or_default();
         format!("{}{{{tag}}}c", self.shards.settings.prefix)
     }

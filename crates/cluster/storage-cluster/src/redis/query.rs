@@ -1,4 +1,4 @@
-//! Runs commands on the master of a hash slot, wherever that master is now.
+//! Runs commands on the master of a key, wherever that master is now.
 //!
 //! A command is sent again only if a server has refused it, so it runs at most once.
 
@@ -21,11 +21,11 @@ const REDIRECT_DELAY: Duration = Duration::from_millis(25);
 /// Returns the replies that are not ignored.
 pub(super) async fn query<T: FromRedisValue>(
     shards: &Shards,
-    slot: u16,
+    key: &[u8],
     purpose: ConnectionPurpose,
     commands: &Pipeline,
 ) -> Result<T, StorageError> {
-    let replies = with_time_limit(shards, run(shards, slot, purpose, commands)).await?;
+    let replies = with_time_limit(shards, run(shards, key, purpose, commands)).await?;
     commands.query_async(&mut Replies(replies)).await.map_err(|error| match failed(&error) {
         // An operator can grant a permission while the node runs.
         StorageError::Rejected(text) => unavailable(text),
@@ -44,7 +44,7 @@ pub(super) async fn with_time_limit<T>(
 
 async fn run(
     shards: &Shards,
-    slot: u16,
+    key: &[u8],
     purpose: ConnectionPurpose,
     commands: &Pipeline,
 ) -> Result<Vec<Value>, StorageError> {
@@ -54,7 +54,7 @@ async fn run(
     };
     let mut batch = Batch::new(commands);
     for _ in 0..=retries {
-        let shard = shards.of_slot(slot);
+        let shard = shards.of_key(key);
         let master = shards.connection(&shard, purpose).await?;
         let disconnect = || shard.drop_connection(purpose, &master);
         let mut refusal = batch.send(&master, false).await.inspect_err(|_| disconnect())?;

@@ -4,14 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ahash::AHashMap;
 use parking_lot::{Mutex, RwLock};
+use redis::cluster_routing::Slot;
 use sluice_storage::StorageError;
 use tokio::time::Instant;
 
 use super::connection::{MasterConnection, connect, unavailable};
 use super::health::RedisHealth;
 use super::sentinel;
-use super::slots::{SLOTS, SlotRange, parse_slots};
+use super::slots::{SlotRange, parse_slots};
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
 /// The minimum time from a successful request for the slots of Redis Cluster to the next request.
@@ -51,8 +53,8 @@ struct SlotTable {
     shards: Vec<Arc<Shard>>,
     /// The indices of the shards that own slots.
     masters: Vec<u16>,
-    /// For each slot, the index of its shard. Empty: all slots belong to the first shard.
-    slots: Vec<u16>,
+    /// For each slot, the index of its shard. A missing slot belongs to the first shard.
+    slots: AHashMap<Slot, u16>,
 }
 
 pub(super) struct Shards {
@@ -104,7 +106,7 @@ impl Shards {
         let table = SlotTable {
             shards: vec![Shard::new(first_address)],
             masters: vec![0],
-            slots: Vec::new(),
+            slots: AHashMap::new(),
         };
         Self {
             table: RwLock::new(Arc::new(table)),
@@ -114,9 +116,10 @@ impl Shards {
         }
     }
 
-    pub(super) fn of_slot(&self, slot: u16) -> Arc<Shard> {
+    pub(super) fn of_key(&self, key: &[u8]) -> Arc<Shard> {
         let table = self.table.read();
-        Arc::clone(&table.shards[table.index_of(slot)])
+        let index = table.slots.get(&Slot::for_key(key)).copied().unwrap_or(0);
+        Arc::clone(&table.shards[usize::from(index)])
     }
 
     /// The shards that own slots.
@@ -247,11 +250,11 @@ impl Shards {
             .ok_or_else(|| unavailable(format!("Redis at {address} returned no slots")))
     }
 
+    /// The caller holds `last_refresh`, so no other task changes the table meanwhile.
     fn update_slots(&self, ranges: Vec<SlotRange>) {
-        let mut table = self.table.write();
-        let mut shards = table.shards.clone();
+        let mut shards = self.table.read().shards.clone();
         let mut masters = Vec::new();
-        let mut slots = vec![0; usize::from(SLOTS)];
+        let mut slots = AHashMap::new();
         for (first, last, address) in ranges {
             let known = shards.iter().position(|shard| shard.address.as_ref() == Some(&address));
             let index = known.unwrap_or_else(|| {
@@ -259,18 +262,12 @@ impl Shards {
                 shards.push(shard);
                 shards.len() - 1
             }) as u16;
-            slots[usize::from(first)..=usize::from(last.min(SLOTS - 1))].fill(index);
+            slots.extend((first..=last).filter_map(Slot::new).map(|slot| (slot, index)));
             if !masters.contains(&index) {
                 masters.push(index);
             }
         }
-        *table = Arc::new(SlotTable { shards, masters, slots });
-    }
-}
-
-impl SlotTable {
-    fn index_of(&self, slot: u16) -> usize {
-        self.slots.get(usize::from(slot)).map_or(0, |index| usize::from(*index))
+        *self.table.write() = Arc::new(SlotTable { shards, masters, slots });
     }
 }
 

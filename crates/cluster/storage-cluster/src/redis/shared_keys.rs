@@ -7,7 +7,6 @@ use sluice_storage::StorageError;
 
 use super::query::query;
 use super::shards::{ConnectionPurpose, Shards};
-use super::slots::slot;
 
 /// Every key contains this hash tag, which puts them all into the same slot.
 const HASH_TAG: &str = "sluice";
@@ -30,6 +29,6 @@ impl SharedKeys {
         &self,
         commands: &Pipeline,
     ) -> Result<T, StorageError> {
-        query(&self.shards, slot(HASH_TAG.as_bytes()), ConnectionPurpose::General, commands).await
+        query(&self.shards, &self.key(""), ConnectionPurpose::General, commands).await
     }
 }

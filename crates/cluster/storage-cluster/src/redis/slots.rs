@@ -1,22 +1,8 @@
-//! The hash slots of Redis Cluster, and the replies that tell where a slot is.
+//! The replies of Redis Cluster that tell where a hash slot is.
 
 use redis::Value;
 
 use crate::redis_settings::RedisAddress;
-
-pub(super) const SLOTS: u16 = 16_384;
-
-/// The slot of a hash tag: its CRC16 (XMODEM) modulo 16 384.
-pub fn slot(tag: &[u8]) -> u16 {
-    let mut crc: u16 = 0;
-    for byte in tag {
-        crc ^= u16::from(*byte) << 8;
-        for _ in 0..8 {
-            crc = if crc & 0x8000 != 0 { crc << 1 ^ 0x1021 } else { crc << 1 };
-        }
-    }
-    crc % SLOTS
-}
 
 /// The first and last slot of a range, and the address of its master.
 pub(super) type SlotRange = (u16, u16, RedisAddress);
@@ -53,16 +39,4 @@ pub(super) fn parse_redirection(error: &str, sender: &RedisAddress) -> Option<Re
 fn address(host: &str, port: u16, sender: &RedisAddress) -> RedisAddress {
     let host = if host.is_empty() { &sender.host } else { host };
     RedisAddress { host: host.to_owned(), port }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The examples of the Redis Cluster specification.
-    #[test]
-    fn slots_match_the_specification() {
-        assert_eq!(slot(b"123456789"), 0x31C3);
-        assert_eq!(slot(b"user1000"), 3443);
-    }
 }
