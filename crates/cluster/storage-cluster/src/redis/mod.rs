@@ -15,6 +15,8 @@ mod connection;
 mod drop_stats;
 mod health;
 mod info;
+#[cfg(test)]
+mod library_tests;
 mod needs;
 mod operator_data;
 mod permissions;

@@ -1,6 +1,8 @@
 //! Runs commands on the master of a key, wherever that master is now.
 //!
-//! A command is sent again only if a server has refused it, so it runs at most once.
+//! A command is sent again only if a server has refused it, so it runs at most once. The cluster
+//! client of the `redis` crate either follows no redirection, or also repeats commands that have
+//! run, which would duplicate audit events and spend tokens twice (see `library_tests.rs`).
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
 //! Asks the Sentinels which server is the master.
 //!
 //! Asking a Redis server for its own role is not enough. If a master is still running when it is
-//! replaced, it keeps accepting writes for about ten seconds, and then discards them.
+//! replaced, it keeps accepting writes for about ten seconds, and then discards them. The Sentinel
+//! client of the `redis` crate chooses that old master during a failover, and needs more ACL rights
+//! than `redis.sentinel.username` lists (see `library_tests.rs`).
 
 use std::collections::HashMap;
 use std::time::Duration;

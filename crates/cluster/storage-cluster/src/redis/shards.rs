@@ -1,5 +1,8 @@
 //! The Redis masters, the hash slots that they own, and the connections to them. In this module,
 //! "slot" always means a Redis hash slot.
+//!
+//! The `redis` crate cannot keep these connections. Its `ConnectionManager` never replaces a silent
+//! one, and its cluster client reports a wrong password as an I/O error (see `library_tests.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
