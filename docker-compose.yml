@@ -23,7 +23,7 @@ x-dns: &dns
 
 x-kafka: &kafka
   <<: *dns
-  image: apache/kafka:4.1.0
+  image: apache/kafka:4.4.0
   restart: unless-stopped
   logging: *logging
   mem_limit: 1500m
@@ -100,7 +100,7 @@ services:
     volumes: ["login-key:/data"]
 
   balancer:
-    image: haproxy:3.0
+    image: haproxy:3.5
     restart: unless-stopped
     logging: *logging
     mem_limit: 512m
@@ -136,7 +136,7 @@ services:
     volumes: ["kafka-3:/var/lib/kafka/data"]
 
   redis:
-    image: redis:7.4
+    image: redis:8.12
     restart: unless-stopped
     logging: *logging
     mem_limit: 2g
@@ -149,7 +149,7 @@ services:
       timeout: 3s
 
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.17.0
     restart: unless-stopped
     logging: *logging
     mem_limit: 512m
@@ -160,10 +160,10 @@ services:
     ports: ["127.0.0.1:9090:9090"]
 
   grafana:
-    image: grafana/grafana:12.1.0
+    image: grafana/grafana:13.4.1
     restart: unless-stopped
     logging: *logging
-    mem_limit: 512m
+    mem_limit: 1g
     environment:
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/sluice.json
     volumes:
