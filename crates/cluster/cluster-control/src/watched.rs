@@ -26,6 +26,16 @@ impl<T> Watched<T> {
         result
     }
 
+    /// Like [`Self::change`], but hands the lock to a thread that waits for it. Otherwise, a loop
+    /// could take the lock again before that thread has woken up.
+    pub fn change_fairly<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+        let mut value = self.value.lock();
+        let result = change(&mut value);
+        MutexGuard::unlock_fair(value);
+        self.changed.notify_waiters();
+        result
+    }
+
     /// Waits until `find` returns something. Cancel safe: yes.
     pub async fn wait_for<R>(&self, find: impl Fn(&T) -> Option<R>) -> R {
         loop {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use sluice_limits::{Adjustable, DataLimit, Growth, SharedResource, Shares, Tally};
 use sluice_mqtt::ClientId;
 use sluice_mqtt::mount::{Mount, tenant_of_client};
@@ -406,20 +406,33 @@ impl RetainedTable {
         (page, next)
     }
 
+    /// Runs `append`, which writes [`Self::next_expiry_rows`] to the log. Returns whether there
+    /// were any. Waiting publishers get the order lock before the next call does.
+    pub fn expire_page(&self, append: impl FnOnce(Vec<Row>)) -> bool {
+        let order = self.log_order.write();
+        let rows = self.next_expiry_rows();
+        let has_expired = !rows.is_empty();
+        if has_expired {
+            append(rows);
+        }
+        RwLockWriteGuard::unlock_fair(order);
+        has_expired
+    }
+
     /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages. The messages stay in
     /// memory until the rows are applied, so that the dispatcher sees the same table in a replay.
     /// Each row is returned only once.
     ///
-    /// Call this and append the rows within one call of [`Self::with_exclusive_order_lock`]. An
-    /// expired message is kept while a new message for its topic is pending. Otherwise, the
-    /// deletion would follow the new message in the log, and delete it as well.
+    /// A single node must use [`Self::expire_page`], which holds the order lock. An expired message
+    /// is kept while a new message for its topic is pending. Otherwise, the deletion would follow
+    /// the new message in the log, and delete it as well.
     pub fn next_expiry_rows(&self) -> Vec<Row> {
         let mut messages = self.messages.write();
         let pending = self.pending.lock();
         let keep = |topic: &str| pending.topics.contains_key(topic);
         let expired = messages.next_expired(clock::wall_ms(), EXPIRE_PAGE, keep);
         drop(pending);
-        drop(messages);
+        RwLockWriteGuard::unlock_fair(messages);
         let row = |topic: String| Row {
             table: Table::Retained,
             key: Bytes::from(topic.into_bytes()),

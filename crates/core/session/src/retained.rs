@@ -85,18 +85,9 @@ impl RetainedMessages {
         loop {
             tokio::time::sleep(self.expiry_period).await;
             // Delete one page at a time, so that the locks are held only briefly.
-            loop {
-                let has_expired = self.retained.with_exclusive_order_lock(|| {
-                    let rows = self.retained.next_expiry_rows();
-                    let has_expired = !rows.is_empty();
-                    if has_expired {
-                        self.tables.put_in_parts(rows, "the expiry of retained messages");
-                    }
-                    has_expired
-                });
-                if !has_expired {
-                    break;
-                }
+            while self.retained.expire_page(|rows| {
+                self.tables.put_in_parts(rows, "the expiry of retained messages");
+            }) {
                 tokio::task::yield_now().await;
             }
         }

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use sluice_cluster_services::SavedRow;
 use sluice_storage::{Batch, LogOffset, Row, Table, delayed};
 use xxhash_rust::xxh3::xxh3_64;
@@ -119,6 +119,7 @@ impl Rows {
                 position: *position,
                 row: Row { table, key: key.clone(), value: Some(value.clone()) },
             }));
+            MutexGuard::unlock_fair(shard);
         }
         found
     }

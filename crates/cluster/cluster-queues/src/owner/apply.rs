@@ -34,7 +34,7 @@ pub(super) async fn follow(
         let (mut rest, end) = (&records[..], reader.known_end());
         while !rest.is_empty() {
             owner.until(|core| !core.store.is_full()).await;
-            owner.core.change(|core| {
+            owner.core.change_fairly(|core| {
                 apply_batch(owner, core, &mut rest)?;
                 let number = RecordNumber::at(core.applied.position);
                 core.applied.lag_records = end.get().saturating_sub(number.next().get());

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ahash::{AHashMap, AHashSet};
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use sluice_limits::{DataLimit, Growth, SharedResource, Shares, Tally};
 use sluice_mqtt::mount::{Mount, tenant_of_client};
 use sluice_mqtt::{ClientId, PacketId, QoS};
@@ -206,7 +206,9 @@ impl DelayedMessages {
         let state = self.state.lock();
         let following = state.messages.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let wanted = following.filter(|(_, entry)| is_wanted(entry.client().as_str()));
-        wanted.take(max).map(|(id, entry)| delayed_message(id, entry)).collect()
+        let page = wanted.take(max).map(|(id, entry)| delayed_message(id, entry)).collect();
+        MutexGuard::unlock_fair(state);
+        page
     }
 
     /// The tenants that have messages due by then, each with an ID just before its first one. The

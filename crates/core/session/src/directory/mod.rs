@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::Members;
 use sluice_storage::{Epoch, MemberId, Peers, Position, Presence, Row, RunId};
@@ -191,7 +191,10 @@ impl Directory {
 
     /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(crate) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
-        self.index.lock().clients_after(after, max)
+        let index = self.index.lock();
+        let clients = index.clients_after(after, max);
+        MutexGuard::unlock_fair(index);
+        clients
     }
 
     /// Whether this node owns the session, as of the last log record read.

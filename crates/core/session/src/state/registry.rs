@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::ClientId;
 use sluice_storage::Epoch;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -190,6 +190,7 @@ impl Registry {
             clients.push(client_id.clone());
             next.extend(rest[shard].next().map(|(client_id, _)| Reverse((client_id, shard))));
         }
+        shards.into_iter().for_each(MutexGuard::unlock_fair);
         clients
     }
 
@@ -250,7 +251,9 @@ impl Registry {
             let page = |from: Bound<Epoch>| {
                 let shard = shard.lock();
                 let rest = shard.range((from, Bound::Unbounded)).map(|(_, conn)| Arc::clone(conn));
-                Vec::from_iter(rest.take(CONNECTIONS_PER_LOCK))
+                let connections = Vec::from_iter(rest.take(CONNECTIONS_PER_LOCK));
+                MutexGuard::unlock_fair(shard);
+                connections
             };
             let next = move |last: &Vec<Arc<Conn>>| Some(page(Bound::Excluded(last.last()?.epoch)));
             std::iter::successors(Some(page(Bound::Unbounded)), next).flatten()

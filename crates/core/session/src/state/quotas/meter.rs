@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use sluice_limits::Tally;
 use sluice_storage::{AppendOutcome, Durability, Epoch, NodeId, Peers, TenantStorage};
 use sluice_telemetry::clock;
@@ -93,6 +93,7 @@ impl Meter {
                 *connected.entry(metered.tenant.name().clone()).or_insert(0) += 1;
             }
             next = rest.next().map(|(epoch, _)| *epoch);
+            MutexGuard::unlock_fair(connections);
         }
         let (tenants, mut active) = (self.tenants.list(), Vec::new());
         for tenant in &tenants {
