@@ -195,7 +195,7 @@ fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
     let mut command = sluice(folder.path());
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "200000");
     let running = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());

@@ -11,7 +11,7 @@ use crate::plan::{Plan, PlanError};
 
 /// After a plan has expired, a running node accepts new sessions for this long.
 const GRACE_MS: u64 = 72 * 3600 * 1000;
-const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Reads the plan, if one is configured. Its throughput replaces the configured one, whether that
 /// is higher or lower. For the number of sessions, the lower of the two limits applies. An invalid

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
@@ -63,7 +65,7 @@ fn only_eddsa_is_accepted() {
         for signature in [String::new(), URL_SAFE_NO_PAD.encode([0; 64])] {
             let token = format!("{signed}.{signature}");
             let error = token::verify(&token, &key(1).public()).unwrap_err();
-            assert!(matches!(error, PlanError::Malformed(_)), "{header}: {error}");
+            assert_matches!(error, PlanError::Malformed(_), "{header}: {error}");
         }
     }
 }
@@ -107,10 +109,10 @@ fn the_commands_sign_and_inspect_a_plan() {
     for part in ["a customer", "500 messages per second", "sessions: 1000", "in 30 days"] {
         assert!(out.contains(part), "{part} is not in {out}");
     }
-    assert!(matches!(
+    assert_matches!(
         inspect(&token, Some(&public), NOW_S + 86_400 * 31),
         Err(PlanError::Expired { .. })
-    ));
+    );
     let wrong = write("other.pub", &key(3).public().text());
     assert_eq!(inspect(&token, Some(&wrong), NOW_S), Err(PlanError::InvalidSignature));
 }

@@ -17,7 +17,7 @@ use crate::error::BoxError;
 pub(super) const NODE_NAME: &str = "sluice-import";
 /// How many users, sessions or retained messages are stored at a time.
 pub(super) const CHUNK_SIZE: usize = 1000;
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Opens the configured storage, calls `store`, and then shuts the storage down.
 pub(super) fn with_stores<T>(

@@ -19,7 +19,7 @@ use crate::broker::{StorageEngine, WaitingFor};
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Gives the cluster the configured numbers of partitions, and returns them.

@@ -1,5 +1,6 @@
 //! Access control: rules for publishing, subscribing, Wills and delivery.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -258,7 +259,7 @@ fn rules_apply_to_wills() {
     let with_will = |topic: &str| as_u(Level::V5, "c").will(Will::new(topic, "gone").qos(1));
     let mut denied = Client::open(&broker, Level::V5);
     denied.send(&with_will("denied").bytes());
-    assert!(matches!(denied.recv(), Packet::Connack { code: 0x87, .. }));
+    assert_matches!(denied.recv(), Packet::Connack { code: 0x87, .. });
     denied.expect_close();
     broker.eventually("the topic is logged", |broker| broker.log().contains("topic=\"denied\""));
     let client = Client::connect(&broker, &with_will("ok/1"));

@@ -1,5 +1,6 @@
 //! Authentication: credentials, tokens, SCRAM, anonymous clients and blocked clients.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -339,7 +340,7 @@ fn anonymous_access_is_limited_to_local_clients_by_default() {
         let remote = |broker: &Broker| Client::open_at(broker, address, Level::V5);
         let mut rejected = remote(&by_default);
         rejected.send(&Connect::v5("remote").bytes());
-        assert!(matches!(rejected.recv(), Packet::Connack { code: 0x87, .. }));
+        assert_matches!(rejected.recv(), Packet::Connack { code: 0x87, .. });
         rejected.expect_close();
         remote(&enabled).handshake(&Connect::v5("remote")).disconnect();
     }
@@ -657,7 +658,7 @@ fn scram_authenticates_both_sides_and_can_be_repeated() {
         client.send(&first(bare).bytes());
         let server_first = challenge(&mut client);
         client.send(&auth(0x18, METHOD, &scram_final(bare, &server_first, password).0));
-        assert!(matches!(client.recv(), Packet::Connack { code: 0x87, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0x87, .. });
         client.expect_close();
     }
     let other_method = Connect::v5("c").with(prop::text(0x15, "GS2-KRB5"));
@@ -680,10 +681,10 @@ fn unanswered_scram_challenges_time_out() {
     invalid.send(&connect.bytes());
     challenge(&mut invalid);
     invalid.send(&wire::PINGREQ);
-    assert!(matches!(invalid.recv(), Packet::Connack { code: 0x82, .. }));
+    assert_matches!(invalid.recv(), Packet::Connack { code: 0x82, .. });
     invalid.expect_close();
     let closed = silent.expect_close_within(Duration::from_secs(30));
-    assert!(matches!(closed.packets[..], [Packet::Connack { code: 0x87, .. }]), "{closed:?}");
+    assert_matches!(closed.packets[..], [Packet::Connack { code: 0x87, .. }], "{closed:?}");
 }
 
 /// A client that does not answer its challenge still counts towards `listener.max_handshakes`.
@@ -701,5 +702,5 @@ fn a_new_connection_evicts_an_unanswered_scram_challenge() {
         client
     });
     let closed = silent.expect_close_within(Duration::from_secs(30));
-    assert!(matches!(closed.packets[..], [Packet::Connack { code: 0x89, .. }]), "{closed:?}");
+    assert_matches!(closed.packets[..], [Packet::Connack { code: 0x89, .. }], "{closed:?}");
 }

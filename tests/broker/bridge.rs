@@ -1,5 +1,7 @@
 //! Bridges between Mosquitto and Sluice.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 use sluice_harness::certificate_authority::Authority;
 use sluice_harness::mosquitto::Mosquitto;
@@ -31,7 +33,7 @@ fn the_bridge_bit_means_no_local_and_retain_as_published() {
     ] {
         let mut bridge = Client::open(&broker, Level::V311);
         bridge.send_hex(connect);
-        assert!(matches!(bridge.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(bridge.recv(), Packet::Connack { code: 0, .. });
         bridge.subscribe(topic, 1);
         bridge.publish(topic, "own", 1);
         other.retain(topic, "other");

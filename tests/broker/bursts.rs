@@ -1,6 +1,7 @@
 //! DEV-5: on a single node, a subscriber that keeps acknowledging can exceed the default queue
 //! limit. Every full queue causes a warning.
 
+use std::assert_matches;
 use std::ops::Range;
 
 use serde_json::json;
@@ -60,7 +61,7 @@ fn expect_one_warning(broker: &Broker, client: &str, setting: &str) {
     broker.eventually(setting, |broker| broker.log().lines().any(|line| is_warning(&line)));
     let log = broker.log();
     let warnings: Vec<&str> = log.lines().filter(is_warning).collect();
-    assert!(matches!(warnings[..], [line] if line.contains(client)), "{warnings:?}");
+    assert_matches!(warnings[..], [line] if line.contains(client));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The origin of a client: its address behind a proxy, the web page that it runs in, and whether
 //! its listener allows anonymous access.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -157,9 +158,10 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     );
     let (mut second, _) = open(&listeners);
     let ended = second.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-    assert!(
-        matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)),
-        "a second connection from the same address is closed: {ended:?}"
+    assert_matches!(
+        ended,
+        Ok(0) | Err(ErrorKind::ConnectionReset),
+        "a second connection from the same address is closed"
     );
     let block = json!({ "type": "IP_ADDRESS", "value": REMOTE });
     operator.post("/api/blockedClient", &block).ok();

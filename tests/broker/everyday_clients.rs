@@ -179,7 +179,7 @@ fn a_will_from_before_a_crash_does_not_replace_a_later_state() {
     let mut watcher = Client::connect(&broker, &Connect::v5("watcher"));
     watcher.subscribe("+", 1);
     assert_eq!([(); 3].map(|()| watcher.recv_and_ack().payload()), ["online"; 3]);
-    let will = watcher.recv_and_ack_within(Duration::from_secs(60)).expect("a Will");
+    let will = watcher.recv_and_ack_within(Duration::from_mins(1)).expect("a Will");
     assert_eq!((&*will.topic(), &*will.payload()), ("away", "offline"));
     watcher.expect_silence(Duration::from_millis(200));
 }

@@ -1,6 +1,7 @@
 //! A fleet with passwords comes back quickly (LOGIN-1 to LOGIN-3). The tests count slow password
 //! hashes; `benches/fleet` measures the time.
 
+use std::assert_matches;
 use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
@@ -168,7 +169,7 @@ fn an_attempt_that_the_client_has_given_up_does_not_displace_its_next_one() {
     let (first, first_request) = attempt();
     drop(first);
     let (mut second, _) = attempt();
-    assert!(matches!(second.recv(), Packet::Connack { code: 0, .. }));
+    assert_matches!(second.recv(), Packet::Connack { code: 0, .. });
     second.expect_silence(Duration::from_millis(1100));
     drop(first_request);
     broker.await_metric("authenticationsBusy_total", 1.0);

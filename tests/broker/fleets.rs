@@ -1,5 +1,7 @@
 //! Many devices at once.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::scenarios::browse::column;
@@ -19,7 +21,7 @@ fn begin_storm(broker: &Broker, site: &Site<'_>, count: usize) -> Vec<Client> {
 
 fn expect_accepted(clients: &mut [Client]) {
     for client in clients {
-        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0, .. });
     }
 }
 

@@ -1,5 +1,6 @@
 //! Authentication by an external HTTP service.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -223,7 +224,7 @@ fn a_slow_service_does_not_delay_other_clients() {
     second.ping();
     responding.store(true, Ordering::SeqCst);
     for client in &mut waiting {
-        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0, .. });
     }
     assert_eq!(max_parallel.load(Ordering::SeqCst), 2);
 }

@@ -3,6 +3,7 @@
 //! The tests check strictly that no connection is closed too early. They tolerate a late close,
 //! because other tests may slow down the machine.
 
+use std::assert_matches;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ fn a_suspended_broker_does_not_disconnect_its_clients() {
     let mut clients: Vec<_> = (0..50).map(|_| Client::open(&broker, Level::V5)).collect();
     clients.iter_mut().enumerate().for_each(|(n, client)| client.send(&connect(n).bytes()));
     for client in &mut clients {
-        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0, .. });
     }
     broker.pause();
     for _ in 0..8 {
@@ -89,7 +90,7 @@ fn an_incomplete_packet_does_not_keep_a_client_alive() {
     let mut client = Client::connect(&broker, &Connect::v5("slow").keep_alive(1));
     let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], [b'm'; 100]);
     let answer = send_slowly_until_answered(&mut client, &packet);
-    assert!(matches!(answer, Some(Packet::Disconnect { code: 0x8D, .. })), "{answer:?}");
+    assert_matches!(answer, Some(Packet::Disconnect { code: 0x8D, .. }));
     assert!(started.elapsed() > Duration::from_millis(1450), "closed too early");
     client.expect_close();
 }

@@ -1,5 +1,6 @@
 //! Limits for retained messages, subscriptions, sessions and their memory.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use sluice_harness::support::wire::{QOS_1, RETAIN};
@@ -193,9 +194,9 @@ fn the_number_of_packets_before_connack_is_limited() {
     broker.await_dropped("Quota exceeded", 4);
     let mut accepted = Client::open(&broker, Level::V5);
     accepted.send(&connect_and_ping(3));
-    assert!(matches!(accepted.recv(), Packet::Connack { code: 0, .. }));
+    assert_matches!(accepted.recv(), Packet::Connack { code: 0, .. });
     for _ in 0..3 {
-        assert!(matches!(accepted.recv(), Packet::Pingresp));
+        assert_matches!(accepted.recv(), Packet::Pingresp);
     }
 }
 

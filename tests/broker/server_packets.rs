@@ -1,6 +1,8 @@
 //! CON-14: packets from the broker have exactly the specified format. The strict parser checks
 //! every packet that any test receives. These tests check one of each type, and the parser itself.
 
+use std::assert_matches;
+
 use sluice_harness::support::wire::{QOS_1, QOS_2};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, hex, parse, prop, wire,
@@ -128,7 +130,7 @@ fn the_strict_parser_accepts_valid_packets() {
         ["20020100", "20020005", "9006000a00010280", "b002000a", "d000", "62020001", "300300016 1"];
     for bytes in v311 {
         let result = parse(Level::V311, &hex(bytes));
-        assert!(matches!(result, Ok(Some(_))), "{bytes}: {result:?}");
+        assert_matches!(result, Ok(Some(_)), "{bytes}");
     }
     let v5 = [
         "2003000000",
@@ -143,7 +145,7 @@ fn the_strict_parser_accepts_valid_packets() {
     ];
     for bytes in v5 {
         let result = parse(Level::V5, &hex(bytes));
-        assert!(matches!(result, Ok(Some(_))), "{bytes}: {result:?}");
+        assert_matches!(result, Ok(Some(_)), "{bytes}");
     }
     assert_eq!(parse(Level::V5, &hex("2003 00")), Ok(None));
     assert_eq!(parse(Level::V5, &[]), Ok(None));

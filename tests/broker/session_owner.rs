@@ -1,5 +1,7 @@
 //! A session belongs to the user who created it (SEC-10).
 
+use std::assert_matches;
+
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
 use sluice_harness::operator::{self, Operator};
@@ -77,7 +79,7 @@ fn another_user_cannot_lock_the_owner_out() {
     };
     for mut client in (0..50).map(attempt).collect::<Vec<_>>() {
         let connack = client.recv();
-        assert!(matches!(connack, Packet::Connack { code: 0x87, .. }), "{connack:?}");
+        assert_matches!(connack, Packet::Connack { code: 0x87, .. });
     }
     assert!(Client::connect(&broker, &owner).session_present);
 }

@@ -1,5 +1,6 @@
 //! An HTTP service decides about the topics that no rule matches (docs/security-credentials.md).
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -207,7 +208,7 @@ fn a_waiting_client_keeps_its_order_and_delays_nobody() {
     publisher.expect_acks(AckKind::Puback, 2..=4);
     assert_eq!([(); 3].map(|()| watcher.recv_and_ack().topic()), topics[1..]);
     for client in &mut subscribers {
-        assert!(matches!(client.recv(), Packet::Suback { codes, .. } if codes == [1]));
+        assert_matches!(client.recv(), Packet::Suback { codes, .. } if codes == [1]);
     }
     assert_eq!(service.questions("t/first").len(), 1);
 }

@@ -1,5 +1,7 @@
 //! Topic names and filters (requirements `TOP-*`) are compared byte by byte, level by level.
 
+use std::assert_matches;
+
 use serde_json::json;
 use sluice_harness::operator::{self, Operator};
 use sluice_harness::scenarios::message_rules::{rewrite, set};
@@ -261,7 +263,7 @@ fn control_characters_are_refused_in_client_ids_wills_and_filters() {
         for (connect, code) in names.into_iter().chain(wills) {
             let mut client = Client::open(&broker, Level::V5);
             client.send(&connect.bytes());
-            assert!(matches!(client.recv(), Packet::Connack { code: it, .. } if it == code));
+            assert_matches!(client.recv(), Packet::Connack { code: it, .. } if it == code);
         }
         assert_eq!(watcher.subscribe(text, 1), 0x8F);
         for operation in ["PUBLISH", "SUBSCRIBE"] {

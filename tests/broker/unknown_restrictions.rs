@@ -1,6 +1,7 @@
 //! An unknown field or column that looks like a restriction is refused, in every request and file
 //! that grants access.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -126,11 +127,7 @@ fn every_request_that_grants_access_refuses_an_unknown_restriction() {
         let refusal = |query: &str, body: &Value| {
             let response =
                 operator.request(method, &format!("{path}{query}"), Some(&body.to_string()));
-            assert!(
-                matches!(response.status, 400 | 422),
-                "{path}{query} {body}\n{}",
-                response.text
-            );
+            assert_matches!(response.status, 400 | 422, "{path}{query} {body}\n{}", response.text);
             response.body["message"].as_str().unwrap().to_owned()
         };
         for (wrong, right) in wrong_names() {

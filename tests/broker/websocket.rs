@@ -1,6 +1,7 @@
 //! MQTT over WebSocket at the level of frames: splitting, protocol errors, and memory.
 //! (`tests/run transports` runs other tests over WebSocket.)
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -211,10 +212,7 @@ fn websocket_violations_end_with_a_close_code() {
         assert_closed(&mut early, *code);
         let mut late = upgraded(port);
         late.write_all(&frame(0x82, &connect("late"))).unwrap();
-        assert!(
-            matches!(packets(&mut late, 1)[0], Packet::Connack { code: 0, .. }),
-            "{description}"
-        );
+        assert_matches!(packets(&mut late, 1)[0], Packet::Connack { code: 0, .. }, "{description}");
         late.write_all(bytes).unwrap();
         assert_closed(&mut late, *code);
     }
@@ -236,7 +234,7 @@ fn both_sides_can_close_the_websocket() {
     packets(&mut staying, 1);
     broker.stop();
     let last = packets(&mut staying, 1);
-    assert!(matches!(last[0], Packet::Disconnect { code: 0x8B, .. }), "{last:?}");
+    assert_matches!(last[0], Packet::Disconnect { code: 0x8B, .. }, "{last:?}");
     assert_closed(&mut staying, 1000);
 }
 
@@ -253,7 +251,7 @@ fn an_incomplete_packet_does_not_extend_keep_alive() {
     stream.write_all(&frame(0x89, b"")).unwrap();
     assert_eq!(read_frame(&mut stream), (0x8A, Vec::new()));
     let last = packets(&mut stream, 1);
-    assert!(matches!(last[0], Packet::Disconnect { code: 0x8D, .. }), "{last:?}");
+    assert_matches!(last[0], Packet::Disconnect { code: 0x8D, .. }, "{last:?}");
     assert_closed(&mut stream, 1000);
     broker.await_metric("connectedSessions", 0.0);
     broker.eventually("the connection is closed", |broker| {
@@ -273,7 +271,7 @@ fn the_websocket_listener_has_its_own_packet_limit() {
     let large = wire::publish(Level::V5, QOS_0, "t", 0, &[], vec![b'm'; 300]);
     stream.write_all(&frame(0x82, &large)).unwrap();
     let last = packets(&mut stream, 1);
-    assert!(matches!(last[0], Packet::Disconnect { code: 0x95, .. }), "{last:?}");
+    assert_matches!(last[0], Packet::Disconnect { code: 0x95, .. }, "{last:?}");
 }
 
 /// A web page cannot read the status of a refusal, so the log must have it.

@@ -408,7 +408,7 @@ fn a_restore_fails_if_the_log_is_damaged() {
     append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "incomplete-restore");
 
     let mut child = restore().stderr(Stdio::piped()).spawn().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -25,9 +25,9 @@ const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level:
 /// After the last fault, deliveries must not stall for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Kafka needs 5 s of CPU time to start. With a load average of 110 on two cores, this takes 200 s.
-const KAFKA_START_TIMEOUT: Duration = Duration::from_secs(900);
+const KAFKA_START_TIMEOUT: Duration = Duration::from_mins(15);
 /// Restarted Kafka brokers and Redis servers must be in sync within this time.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+const SYNC_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

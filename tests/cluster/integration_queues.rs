@@ -1,5 +1,6 @@
 //! The queues of integrations, which store many messages in each Kafka record (docs/decisions/032).
 
+use std::assert_matches;
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use crate::application_nodes::{await_application_topics, committed_offset};
 
 const KEEP_EVERYTHING: RetentionLimits =
-    RetentionLimits { max_bytes: 1 << 40, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
+    RetentionLimits { max_bytes: 1 << 40, max_age: Duration::from_hours(100 * 365 * 24) };
 
 fn queue() -> QueueKey {
     QueueKey::Application(ClientId::new("$integration/1"))
@@ -356,7 +357,7 @@ async fn an_integration_whose_position_redis_has_lost_is_converted_at_its_first_
     let messages = old.all().await;
     let KafkaConfig { servers, prefix, .. } = &cluster.settings.config;
     for (last_sent, offset) in [(9, 1), (28, 2)] {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         while committed_offset(servers, prefix, &cluster.topic()) != Some(Offset::Offset(offset)) {
             assert!(Instant::now() < deadline, "offset {offset} was not committed");
             old.move_to(messages[last_sent].0 + 1).await;
@@ -412,7 +413,7 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     let (callback, mut reserved) = pending_append();
     let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 1024 };
     node.queues.reserve_ids(&queue, FIRST, range, callback, 0);
-    assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
+    assert_matches!(reserved.outcome().await, AppendOutcome::Stored(_));
     node.queues.close(&queue, FIRST, 4);
     assert_eq!(sent_below(&node, 2).await, 4);
     // Assume that the second connection sends the messages from 4 to 10, and its node crashes.

@@ -13,7 +13,7 @@ use rdkafka::client::DefaultClientContext;
 
 use crate::redis_server::eventually;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The values of these enums are those of Kafka's protocol.
 #[derive(Clone, Copy)]

@@ -110,7 +110,7 @@ fn a_hanging_kafka_causes_no_busy_loop() {
     const CLIENTS: u16 = 12;
     const TICKS_PER_SECOND: u64 = 100;
     let services = Services::start(&[]).unwrap();
-    let broker = start(&services, Duration::from_secs(600));
+    let broker = start(&services, Duration::from_mins(10));
     let mut clients: Vec<_> = (0..CLIENTS)
         .map(|number| Client::connect(&broker, &Connect::v5(format!("p{number}"))))
         .collect();
@@ -136,7 +136,7 @@ fn a_hanging_kafka_causes_no_busy_loop() {
 #[test]
 fn a_shutdown_does_not_wait_for_kafka() {
     let services = Services::start(&[]).unwrap();
-    let mut broker = start(&services, Duration::from_secs(600));
+    let mut broker = start(&services, Duration::from_mins(10));
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publisher.publish("t", "before", 1);
     services.control("stop", "kafka1");
@@ -154,7 +154,7 @@ fn a_shutdown_does_not_wait_for_kafka() {
 #[test]
 fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
     let services = Services::start(&[]).unwrap();
-    let mut broker = options(&services, Duration::from_secs(600))
+    let mut broker = options(&services, Duration::from_mins(10))
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 2000)
         // Much longer than `await_exit` waits, so only the deadline can end the process in time.
         .env("TB_KAFKA_ADMIN_COMMAND_TIMEOUT_SEC", 600)
@@ -180,7 +180,7 @@ fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
 #[test]
 fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
     let services = Services::start(&[]).unwrap();
-    let mut broker = options(&services, Duration::from_secs(600))
+    let mut broker = options(&services, Duration::from_mins(10))
         // Moves the deadline well beyond the Kafka timeouts.
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 35_000)
         .start();

@@ -1,5 +1,6 @@
 //! Integrations that send messages to Kafka.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ async fn a_message_that_selects_an_unknown_topic_is_rejected() {
     let messages = ["unknown", "known"].map(|topic| message(topic, "1".into()));
     let outcomes = target(json!({"bootstrapServers": services.kafka()})).deliver(&messages).await;
     let outcomes = outcomes.unwrap();
-    assert!(matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]), "{outcomes:?}");
+    assert_matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! The contracts of `Logs` and `TableTopics` on a real Kafka that loses its newest records.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use sluice_cluster_services::{LogId, Read, ReadFrom, Topic};
@@ -19,7 +20,7 @@ const INTACT: LogId = Topic::Queue.partition(0);
 async fn when_available<T>(
     call: impl AsyncFn() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    let deadline = Instant::now() + Duration::from_secs(300);
+    let deadline = Instant::now() + Duration::from_mins(5);
     loop {
         match call().await {
             Err(StorageError::Unavailable(_)) if Instant::now() < deadline => {}
@@ -80,7 +81,7 @@ async fn readers_and_loads_report_a_lost_tail() {
         assert_eq!(text(&read_through(&mut *after(1), last).await), later);
     }
     let unaware = when_available(async || restarted.tables().take_over().await).await.map(drop);
-    assert!(matches!(unaware, Err(StorageError::Damaged(_))), "{unaware:?}");
+    assert_matches!(unaware, Err(StorageError::Damaged(_)));
     for is_torn in [true, false] {
         for kafka in &clusters {
             assert_eq!(kafka.tables().load().await.unwrap().is_torn, is_torn);

@@ -1,5 +1,7 @@
 //! Nodes that apply the control log on one thread and on eight agree.
 
+use std::assert_matches;
+
 use serde_json::Value;
 use sluice_harness::operator::{Operator, PASSWORD};
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Will};
@@ -17,7 +19,7 @@ fn storm(nodes: &[Broker], round: usize) -> Vec<Client> {
         client
     }));
     for (number, client) in clients.iter_mut().enumerate() {
-        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0, .. });
         if number % 10 < 2 {
             client.subscribe(format!("to/{round}"), 1);
         }

@@ -1,5 +1,6 @@
 //! The contracts of `Cache` and of the token bucket on a real Redis.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ pub(crate) async fn get(redis: &Redis, shelf: &str) -> Result<Option<Bytes>, Sto
 
 /// Ten tokens, which are not refilled during a test.
 pub(crate) fn with_quota(settings: RedisSettings) -> RedisSettings {
-    let quota_windows = vec![Window { capacity: 10, period: Duration::from_secs(86_400) }];
+    let quota_windows = vec![Window { capacity: 10, period: Duration::from_hours(24) }];
     RedisSettings { quota_windows, ..settings }
 }
 
@@ -77,7 +78,7 @@ async fn a_full_redis_refuses_only_new_values() {
     server.apply("CONFIG SET maxmemory 1");
     let redis = Redis::connect(server.settings()).await.unwrap();
     let cache = redis.cache();
-    assert!(matches!(put(&redis, "a", "new").await, Err(StorageError::Unavailable(_))));
+    assert_matches!(put(&redis, "a", "new").await, Err(StorageError::Unavailable(_)));
     assert_eq!(cache.memory("a").await.unwrap().max_bytes, Some(1));
     assert_eq!(get(&redis, "a").await.unwrap().unwrap(), "kept");
     cache.remove("a", cache.keys("a", 0).await.unwrap().0).await.unwrap();

@@ -1,5 +1,6 @@
 //! Redis is unavailable, hangs, refuses writes or has lost its script. Also tests ACLs and TLS.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use sluice_storage::{StorageError, Window};
@@ -24,7 +25,7 @@ async fn calls_fail_within_their_time_limit_while_redis_is_down_or_hangs() {
         }
         let calls = futures_util::future::join_all((0..20).map(|_| get(&redis, "a")));
         for outcome in tokio::time::timeout(TIMEOUT, calls).await.unwrap() {
-            assert!(matches!(outcome, Err(StorageError::Unavailable(_))), "{outcome:?}");
+            assert_matches!(outcome, Err(StorageError::Unavailable(_)));
         }
         assert!(redis.quota_bucket().draw(1).await.is_ok(), "there is no rate limit");
         wait_until("a failing health check", async || redis.problem().is_some()).await;
@@ -48,7 +49,7 @@ async fn a_refused_write_is_a_temporary_error() {
     {
         server.apply(&format!("{command} {refuse}"));
         let refused = put(&redis, "a", "value").await;
-        assert!(matches!(refused, Err(StorageError::Unavailable(_))), "{command}: {refused:?}");
+        assert_matches!(refused, Err(StorageError::Unavailable(_)), "{command}");
         server.apply(&format!("{command} {accept}"));
         put(&redis, "a", "value").await.unwrap();
     }

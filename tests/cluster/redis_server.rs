@@ -9,7 +9,7 @@ use sluice_harness::support::free_port;
 use sluice_storage_cluster::{RedisAddress, RedisKind, RedisSettings};
 
 /// How long a server may take to start on a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The ACL rules that the documentation of `redis.username` lists.
 pub(crate) const DOCUMENTED_RIGHTS: &str =

@@ -47,7 +47,7 @@ fn a_node_waits_for_redis_and_kafka() {
     let start = start.env("HTTP_BIND_PORT", http).allow_log("waiting for");
     let node = std::thread::spawn(move || start.start());
     let await_health = |text: &str| {
-        let deadline = Instant::now() + Duration::from_secs(300);
+        let deadline = Instant::now() + Duration::from_mins(5);
         let is_waiting =
             |response: String| response.starts_with("HTTP/1.1 503") && response.contains(text);
         while !actuator(http, "health").is_some_and(is_waiting) {
@@ -83,7 +83,7 @@ fn a_node_that_cannot_start_is_a_critical_problem_until_it_starts() {
         .env("HTTP_BIND_PORT", http)
         .allow_log("Redis");
     let node = std::thread::spawn(move || start.start());
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while watcher.told(ID).is_empty() && !node.is_finished() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(50));
     }

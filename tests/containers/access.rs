@@ -8,7 +8,7 @@ use tungstenite::{ClientRequestBuilder, Message};
 
 use crate::commands::{attempt, documented_commands, run, run_in_terminal, run_until_it_succeeds};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 pub(crate) const USER: &str = "pump";
 pub(crate) const PASSWORD: &str = "pump-password";
 /// The same as options of `mosquitto_pub` and `mosquitto_sub`.

@@ -14,7 +14,7 @@ use crate::load::Load;
 const COMPOSE: &str = "docker compose";
 /// The number of idle clients that are connected in addition to the publishers and subscribers.
 const IDLE_CLIENTS: usize = 5000;
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a killed container usually stays down.
 const DOWNTIME: Duration = Duration::from_secs(5);
 /// Deliveries must recover within this time when a Kafka broker is killed. The broker stays down

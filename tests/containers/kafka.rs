@@ -9,7 +9,7 @@ use crate::commands::{run, run_until_it_succeeds};
 
 const LOG_TOPIC: &str = "tbmq.msg.all";
 const EXEC: &str = "docker compose exec -T kafka-1";
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) fn next_broker(broker: u64) -> u64 {
     broker % 3 + 1

@@ -129,7 +129,7 @@ async fn run_idle_client(idle: Arc<IdleClients>, balancer: SocketAddr, number: u
 fn wait_until(condition: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !condition() {
-        if start.elapsed() > Duration::from_secs(60) {
+        if start.elapsed() > Duration::from_mins(1) {
             return false;
         }
         std::thread::sleep(Duration::from_millis(50));

@@ -14,7 +14,7 @@ const PUBLISHERS: usize = 4;
 const SUBSCRIBERS: [(Level, u8); 4] =
     [(Level::V311, 1), (Level::V5, 1), (Level::V311, 2), (Level::V5, 2)];
 /// After the last kill, deliveries must not stall for longer than this.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A broker that is killed again and again, and its clients.
 struct Run {

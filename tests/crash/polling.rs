@@ -1,6 +1,7 @@
 //! While messages arrive steadily, the log thread reads the TCP sockets itself
 //! (docs/decisions/031). Clients must still be served, even if that thread is stuck in a sync.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -87,7 +88,7 @@ fn polled_connections_handle_every_kind_of_input() {
 
     let mut pings = connect("pings");
     pings.send(&wire::PINGREQ.repeat(100));
-    (0..100).for_each(|_| assert!(matches!(pings.recv(), Packet::Pingresp)));
+    (0..100).for_each(|_| assert_matches!(pings.recv(), Packet::Pingresp));
 
     // The end of the stream arrives together with data. The message has QoS 0, because a PUBACK to
     // the closed socket would cause a TCP reset.
@@ -132,7 +133,7 @@ fn pings_are_answered_while_a_polling_log_waits_for_the_disk() {
     client.send(&wire::publish(Level::V5, QOS_1, "t", 1, &[], "hung"));
     client.expect_silence(Duration::from_millis(200));
     client.send(&wire::PINGREQ);
-    assert!(matches!(client.recv_within(EVENT_TIMEOUT), Some(Packet::Pingresp)));
+    assert_matches!(client.recv_within(EVENT_TIMEOUT), Some(Packet::Pingresp));
     disk.set_sync_delay_us(0);
     client.wait_for_ack(AckKind::Puback, 1);
 }

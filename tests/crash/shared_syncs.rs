@@ -1,6 +1,8 @@
 //! Retained QoS 0 messages and pipelined subscription changes do not take one sync each, and what
 //! was acknowledged still survives a power failure.
 
+use std::assert_matches;
+
 use sluice_harness::support::{Broker, Client, Connect, Level, Packet, Random, Start, wire};
 
 use crate::lost_writes::{Disk, Loss, on_lossy_disk};
@@ -108,5 +110,5 @@ fn pipelined_subscription_changes_take_effect_in_order() {
         };
         assert_eq!((id, codes), (expected_id, vec![code]));
     }
-    assert!(matches!(client.recv(), Packet::Disconnect { code: 0x9E, .. }));
+    assert_matches!(client.recv(), Packet::Disconnect { code: 0x9E, .. });
 }

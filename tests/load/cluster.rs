@@ -15,7 +15,7 @@ use sluice_harness::support::free_port;
 use tempfile::TempDir;
 
 /// How long the first start of a node may take.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

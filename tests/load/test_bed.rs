@@ -21,7 +21,7 @@ use crate::report::Report;
 
 /// How long the recovery from a fault may take. The limit is generous enough for a busy machine.
 /// The actual time is usually much shorter, and appears in the table of results.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_WARM_UP: Duration = Duration::from_secs(40);
 /// How long latency is measured before the fault and after the recovery.
 const STEADY_PERIOD: Duration = Duration::from_secs(3);

@@ -14,7 +14,7 @@ use crate::rng::Rng;
 use crate::run::Simulation;
 
 /// A node that does not respond within this simulated time is considered stuck.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Why a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ pub(crate) async fn check(
     let (times, rewritten) = (0..=last_ms.unwrap_or(0), Default::default());
     let all = Wanted { topic: "#".into(), rewritten, publisher: None, period: times.clone() };
     let (period, deadline) =
-        (Period { times, wanted: vec![all] }, Instant::now() + Duration::from_secs(600));
+        (Period { times, wanted: vec![all] }, Instant::now() + Duration::from_mins(10));
     let found = explainer.deliveries(&client, period, deadline).await;
     let Deliveries { counts, gaps, .. } = found.map_err(|error| error.to_string())?;
 

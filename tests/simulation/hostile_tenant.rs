@@ -5,6 +5,7 @@
 //! the hostile requests, and on whether the quiet tenant starts only when the limits are reached.
 //! While the quiet tenant has the longest queues, the hostile one fills the disk or the index.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -136,7 +137,7 @@ impl Hostile<'_> {
     }
 
     fn note(&self, request: Request, code: u8) {
-        assert!(matches!(code, 0 | 1 | QUOTA_EXCEEDED), "the hostile tenant got {code:#x}");
+        assert_matches!(code, 0 | 1 | QUOTA_EXCEEDED, "the hostile tenant got {code:#x}");
         let count = &self.refusals[request as usize];
         count.set(count.get() + u32::from(code == QUOTA_EXCEEDED));
     }
@@ -335,7 +336,7 @@ impl<'a> Client<'a> {
     }
 
     async fn recv(&mut self) -> Packet {
-        match timeout(Duration::from_secs(60), self.connection.recv(self.sim, "tenant")).await {
+        match timeout(Duration::from_mins(1), self.connection.recv(self.sim, "tenant")).await {
             Ok(Ok(packet)) => packet,
             failure => panic!("a client has received nothing: {failure:?}"),
         }

@@ -1,6 +1,8 @@
 //! A client repeats a command on another node, and sends a newer one, while the first copy still
 //! waits in a node that is cut off.
 
+use std::assert_matches;
+
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
 use sluice_harness::support::wire::{DUP, QOS_1};
 use sluice_harness::support::{AckKind, Connect, Level, Packet, wire};
@@ -37,7 +39,7 @@ async fn cut_and_repeat(seed: u64) {
     let node_a = running_a.backend.cluster_node().expect("a node of a cluster");
     let mut subscriber = Client::connect(&b, &Connect::v5("subscriber")).await;
     subscriber.send(&wire::subscribe(Level::V5, 1, &[], &[("t".as_bytes(), 0)])).await;
-    assert!(matches!(subscriber.recv().await, Packet::Suback { .. }));
+    assert_matches!(subscriber.recv().await, Packet::Suback { .. });
     let connect = Connect::v5("device").persistent();
     let mut old = Client::connect(&a, &connect).await;
     let mut patient = Client::connect(&a, &Connect::v5("patient")).await;

@@ -2,6 +2,7 @@
 //! behind in reading the control log. It sends PUBREC or PUBCOMP only after it has caught up.
 //! A *displaced* connection is the older connection in a takeover.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use sluice_cluster_services::memory::{LinkFaults, Servers, Traffic};
@@ -35,7 +36,7 @@ async fn publish_after_takeover(resumes: bool) {
 
     let mut subscriber = Client::connect(&b, &Connect::v5("subscriber")).await;
     subscriber.send(&wire::subscribe(Level::V5, 1, &[], &[("t".as_bytes(), 0)])).await;
-    assert!(matches!(subscriber.recv().await, Packet::Suback { .. }));
+    assert_matches!(subscriber.recv().await, Packet::Suback { .. });
     let mut other = Client::connect(&a, &Connect::v5("other")).await;
     let mut held = Client::connect(&a, &Connect::v5("held")).await;
     let persistent = Connect::v5("device").persistent();
@@ -65,7 +66,7 @@ async fn publish_after_takeover(resumes: bool) {
     storage_a.set_faults(LinkFaults::default());
     other.expect_ack(AckKind::Puback).await;
     let packet = old.recv().await;
-    assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
+    assert_matches!(packet, Packet::Disconnect { code: 0x8E, .. });
 
     // The device got no PUBREC, so it resends the message. The subscriber receives it once.
     let mut old = Client::connect(&b, &persistent).await;
@@ -109,7 +110,7 @@ async fn release_after_takeover() {
     sleep(Duration::from_millis(100)).await;
     storage_a.set_faults(LinkFaults::default());
     let packet = old.recv().await;
-    assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
+    assert_matches!(packet, Packet::Disconnect { code: 0x8E, .. });
 }
 
 /// IN-7, IN-8: a retained message is acknowledged only after it has been routed. While routing is
@@ -153,5 +154,5 @@ async fn publish_while_the_reader_is_stopped() {
     sleep(3 * APPEND_TIMEOUT).await;
     block(&[]);
     let packet = client.recv().await;
-    assert!(matches!(packet, Packet::Disconnect { .. }), "{packet:?}");
+    assert_matches!(packet, Packet::Disconnect { .. });
 }

@@ -1,5 +1,6 @@
 //! In some runs, publishers use `o/N`, and a rule turns that into `c/N`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use serde_json::json;
@@ -27,7 +28,7 @@ pub(crate) async fn add_rule(sim: &Simulation) {
     let stores = sim.hosts.iter().find_map(Host::stores).expect("clients have connected");
     let (callback, mut pending) = pending_append();
     stores.tables.put(vec![row], Durability::Durable, callback, 0);
-    assert!(matches!(pending.outcome().await, AppendOutcome::Stored(_)), "there are no faults yet");
+    assert_matches!(pending.outcome().await, AppendOutcome::Stored(_), "there are no faults yet");
     while sim.hosts.iter().filter_map(Host::sessions).any(|it| it.rules().publish_version() == 0) {
         sleep(Duration::from_millis(10)).await;
     }

@@ -1,5 +1,6 @@
 //! A client and a runtime for scripted scenarios.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use sluice_harness::support::{AckKind, Connect, Level, Packet, parse, wire};
@@ -21,7 +22,7 @@ impl Client {
         let mut client = Self { stream, unread: Vec::new() };
         client.send(&connect.bytes()).await;
         let packet = client.recv().await;
-        assert!(matches!(packet, Packet::Connack { code: 0, .. }), "{packet:?}");
+        assert_matches!(packet, Packet::Connack { code: 0, .. });
         client
     }
 
@@ -41,7 +42,7 @@ impl Client {
                 self.unread.drain(..length);
                 return Some(packet);
             }
-            let byte = timeout(Duration::from_secs(60), self.stream.read_u8()).await;
+            let byte = timeout(Duration::from_mins(1), self.stream.read_u8()).await;
             self.unread.push(byte.ok()?.ok()?);
         }
     }

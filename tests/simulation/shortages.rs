@@ -3,6 +3,7 @@
 //! The random clients queue too little for this, so these follow a script. They all use the first
 //! of three nodes. The seed decides on the settings, and on when and how the other nodes fail.
 
+use std::assert_matches;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -210,7 +211,7 @@ impl<'a> Client<'a> {
     async fn subscriber(sim: &'a Simulation, id: &'a str, filter: &str) -> Self {
         let mut client = Self::connect(sim, id).await;
         client.connection.send(&wire::subscribe(Level::V5, 1, &[], &[(filter.as_bytes(), 1)]));
-        assert!(matches!(client.recv().await, Packet::Suback { .. }));
+        assert_matches!(client.recv().await, Packet::Suback { .. });
         client
     }
 
@@ -219,7 +220,7 @@ impl<'a> Client<'a> {
     }
 
     async fn recv(&mut self) -> Packet {
-        match timeout(Duration::from_secs(60), self.connection.recv(self.sim, self.id)).await {
+        match timeout(Duration::from_mins(1), self.connection.recv(self.sim, self.id)).await {
             Ok(Ok(packet)) => packet,
             failure => panic!("{} has received nothing: {failure:?}", self.id),
         }
@@ -232,7 +233,7 @@ impl<'a> Client<'a> {
         }
         for _ in numbers {
             let answer = self.recv().await;
-            assert!(matches!(answer, Packet::Ack { code: 0, .. }), "{answer:?}");
+            assert_matches!(answer, Packet::Ack { code: 0, .. });
         }
     }
 

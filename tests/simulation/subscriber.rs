@@ -197,7 +197,7 @@ impl Subscriber {
                         self.report_violation(format_args!("open exchanges: {:?}", self.exchanges));
                     }
                     // Stay connected, or messages could still move to the other members.
-                    return sim.keep_open(connection, Duration::from_secs(60));
+                    return sim.keep_open(connection, Duration::from_mins(1));
                 }
             }
             sim.trace.note(&self.name, "disconnected");

@@ -14,7 +14,7 @@ use crate::transfer::cluster_format::{encode_message, encode_queue};
 use crate::transfer::cluster_tables::write_tables;
 
 /// How long a backup waits for the dispatchers.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Makes backups of a cluster.
 #[derive(Clone)]

@@ -28,7 +28,7 @@ const PARALLEL_QUEUES: usize = 256;
 /// The limits of an integration's queue until a node applies the configured ones. With the defaults
 /// of a new topic, Kafka could delete an old or large backlog in the meantime.
 const KEEP_EVERYTHING: RetentionLimits =
-    RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
+    RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_hours(100 * 365 * 24) };
 
 /// The messages of one append. Each has its queue and, if it was in flight, its packet ID.
 type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;

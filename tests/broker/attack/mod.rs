@@ -125,7 +125,7 @@ fn p99(times: &mut [Duration]) -> Duration {
 fn simultaneous_attacks_gain_no_access() {
     let duration = Duration::from_secs(env_number("SLUICE_ATTACK_SECONDS", 8));
     let delay = Duration::from_millis(env_number("SLUICE_ATTACK_PAUSE_MS", 5));
-    let is_long = duration > Duration::from_secs(60);
+    let is_long = duration > Duration::from_mins(1);
     let attack_period = if is_long { Duration::from_secs(50) } else { duration };
     let quiet_period = if is_long { 5 * QUIET_PERIOD } else { QUIET_PERIOD };
     let target = Target::start();

@@ -1,6 +1,7 @@
 //! The kinds of attacks. Each function opens connections, sends invalid data or wrong credentials,
 //! and returns a description of the access that it gained, if any.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::atomic::Ordering;
@@ -270,7 +271,7 @@ fn expressions(target: &Target, random: &mut Random) -> Breach {
     let value = json!({ "userName": "expression", "authRules": rules });
     let body = json!({ "name": "expression", "credentialsValue": value });
     let response = target.operator.post("/api/mqtt/client/credentials", &body);
-    assert!(matches!(response.status, 200 | 400), "{}", response.text);
+    assert_matches!(response.status, 200 | 400, "{}", response.text);
     if let Some(id) = response.body["id"].as_str() {
         target.operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     }

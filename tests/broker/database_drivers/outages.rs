@@ -1,5 +1,6 @@
 //! An outage refuses logins with "server unavailable", and ends without help.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::{SECRET, Site, UNAVAILABLE, login};
 fn await_recovery(site: &Site) {
     site.broker.eventually("a login", |_| {
         let code = site.answer("pump");
-        assert!(matches!(code, 0 | UNAVAILABLE), "{code:#x}");
+        assert_matches!(code, 0 | UNAVAILABLE, "{code:#x}");
         code == 0
     });
 }

@@ -1,5 +1,6 @@
 //! How clients become members of a tenant.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
@@ -292,7 +293,7 @@ fn a_prefix_selects_credentials_and_a_listener_assigns_the_tenant() {
     assert_eq!(outcome, BOLT);
     client.send(&auth(0x19, METHOD, "n,,n=bolt:s,r=again"));
     answer_challenge(&mut client, "n=bolt:s,r=again", "bolt");
-    assert!(matches!(client.recv(), Packet::Auth { code: 0, .. }));
+    assert_matches!(client.recv(), Packet::Auth { code: 0, .. });
     client.send(&auth(0x19, METHOD, "n,,n=acme:s,r=again"));
     client.expect_disconnect(&[0x87]);
 

@@ -1,5 +1,6 @@
 //! A busy tenant without quotas leaves a part of each shared resource to the others.
 
+use std::assert_matches;
 use std::sync::mpsc;
 
 use parking_lot::Mutex;
@@ -135,7 +136,7 @@ fn a_login_passes_the_waiting_logins_of_another_tenant() {
         release.send(()).unwrap();
     }
     for mut client in clients {
-        assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: 0, .. });
     }
     let place = service.requests().iter().position(|it| it.body.contains("globex")).unwrap();
     assert!(place < 15, "{place}");

@@ -1,5 +1,6 @@
 //! The quotas and the usage of tenants (docs/tenant-quotas.md).
 
+use std::assert_matches;
 use std::time::Duration;
 
 use serde_json::json;
@@ -49,7 +50,7 @@ fn connects_and_subscriptions_have_a_rate() {
     site.expect_refused(0, "b");
     site.expect("current", &json!({ "subscriptions": 0 }));
     site.set_quotas(&json!({}));
-    assert!(matches!(client.recv(), Packet::Suback { codes, .. } if codes == [0]));
+    assert_matches!(client.recv(), Packet::Suback { codes, .. } if codes == [0]);
 }
 
 #[test]

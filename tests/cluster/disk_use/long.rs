@@ -21,7 +21,7 @@ const MIB: u64 = 1 << 20;
 /// The history with its margin, and a segment of each publish and queue partition.
 const MAX_HISTORY_BYTES: u64 = (36 + 24 * 11) * MIB;
 const NEARLY_EMPTY: u64 = 4 * MIB;
-const PATIENCE: Duration = Duration::from_secs(15 * 60);
+const PATIENCE: Duration = Duration::from_mins(15);
 
 /// The allocated bytes of each topic. Kafka's index files are sparse.
 fn disk_use(services: &Services) -> BTreeMap<String, u64> {

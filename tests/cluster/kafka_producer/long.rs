@@ -1,5 +1,6 @@
 //! Two nodes whose publishers offer three times Kafka's produce quota.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -136,7 +137,7 @@ fn publish(mut client: Client, topic: &str, bytes: usize, is_done: &AtomicBool) 
             None
         };
         if let Some(packet) = packet {
-            assert!(matches!(packet, Packet::Ack { code: 0, .. }), "{packet:?}");
+            assert_matches!(packet, Packet::Ack { code: 0, .. });
             acknowledged += 1;
         }
     }

@@ -3,6 +3,7 @@
 mod node;
 mod tenants;
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use sluice_cluster_services::{LogId, NewRecord, RecordNumber, Topic, write};
@@ -97,7 +98,7 @@ async fn kafka_keeps_routed_messages_through_a_crash_until_a_limit_is_reached() 
     until("the age applies", async || first(&kafka, LOG).await >= last).await;
 
     history.set_policy(HistoryPolicy::default());
-    assert!(matches!(history.seek(Seek::Oldest).await, Err(HistoryError::Off)));
+    assert_matches!(history.seek(Seek::Oldest).await, Err(HistoryError::Off));
 }
 
 /// STO-18: without another record, Kafka would keep the last segment.

@@ -1,5 +1,6 @@
 //! A node without sessions, which deletes old records after a fraction of a second.
 
+use std::assert_matches;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ impl Node {
             pending
         };
         for mut pending in Vec::from_iter(numbers.map(append)) {
-            assert!(matches!(pending.outcome().await, AppendOutcome::Stored(_)));
+            assert_matches!(pending.outcome().await, AppendOutcome::Stored(_));
         }
     }
 

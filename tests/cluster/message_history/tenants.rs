@@ -1,5 +1,6 @@
 //! The size limit takes from the tenant with the most (QTA-9).
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +94,7 @@ async fn a_flood_leaves_each_tenant_its_share() {
         assert!(Vec::from_iter((0..600).filter(own)).ends_with(&found), "{busy:?}");
     }
     let overtaken = read_below(&*history_of(&node, "busy/"), "busy/", &beginning, false).await;
-    assert!(matches!(overtaken, Err(HistoryError::Gone)), "{overtaken:?}");
+    assert_matches!(overtaken, Err(HistoryError::Gone));
 
     node.stores.history.set_policy(HistoryPolicy { max_age_ms: 1, ..policy() });
     until("the age applies to spared messages", async || {

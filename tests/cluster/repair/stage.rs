@@ -93,7 +93,7 @@ impl Stage {
             let record = BaseRecord::to(topic).key("tables").payload(GARBAGE).headers(headers);
             assert!(producer.send(record.partition(partition)).is_ok());
         }
-        producer.flush(Duration::from_secs(60)).unwrap();
+        producer.flush(Duration::from_mins(1)).unwrap();
     }
 
     /// Repairs the cluster into `file` while these batches are damaged.

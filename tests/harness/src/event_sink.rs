@@ -64,9 +64,9 @@ impl Sink {
             name.as_str().unwrap().trim_start_matches("CLIENT_")
         });
         assert_eq!(Vec::from_iter(names), expected, "{events:#?}");
-        for pair in events.windows(2) {
-            let is_new = pair[0]["sessionId"] != pair[1]["sessionId"];
-            assert_eq!(is_new, pair[1]["eventType"] == "CLIENT_CONNECTED", "{pair:#?}");
+        for [previous, event] in events.array_windows() {
+            let is_new = previous["sessionId"] != event["sessionId"];
+            assert_eq!(is_new, event["eventType"] == "CLIENT_CONNECTED", "{previous:#} {event:#}");
         }
     }
 }

@@ -130,7 +130,7 @@ impl Watcher {
         });
         if self.notifier.get().is_some() {
             let told = self.told(id);
-            assert!(told.windows(2).all(|pair| pair[0] != pair[1]), "{id} was repeated: {told:?}");
+            assert!(told.array_windows().all(|[a, b]| a != b), "{id} was repeated: {told:?}");
         }
         assert!(!ctl(&operator, &["status"]).contains(&format!(" {id}\n")));
     }

@@ -1,5 +1,6 @@
 //! Kafka and Redis, which `tests/services` runs.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -25,7 +26,7 @@ pub struct Services {
 /// `SLUICE_TESTS_ENGINE` is `cluster`.
 pub fn on_cluster() -> bool {
     let engine = std::env::var("SLUICE_TESTS_ENGINE").unwrap_or_default();
-    assert!(matches!(&*engine, "" | "embedded" | "cluster"), "there is no engine {engine:?}");
+    assert_matches!(&*engine, "" | "embedded" | "cluster", "there is no engine {engine:?}");
     let program = PathBuf::from(std::env::args_os().next().unwrap());
     engine == "cluster" || program.file_name().unwrap().to_string_lossy().starts_with("cluster-")
 }

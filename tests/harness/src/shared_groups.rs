@@ -104,7 +104,7 @@ impl Received {
 
     pub fn assert_order(&self) {
         for ((member, topic), numbers) in &self.by_member {
-            let out_of_order = numbers.windows(2).find(|pair| pair[0] >= pair[1]);
+            let out_of_order = numbers.array_windows().find(|[a, b]| a >= b);
             assert_eq!(out_of_order, None, "member {member} got {topic} out of order");
         }
     }

@@ -18,7 +18,7 @@ use crate::watched::Watched;
 /// Further records are refused while this much waits.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 /// A record that is not read back within this time is in doubt.
-const READ_BACK_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_BACK_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) struct Appender {
     logs: Arc<dyn Logs>,

@@ -19,7 +19,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RESTART_PAUSE: Duration = Duration::from_millis(50);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// The health check shows temporary errors when they have recurred for this long.
-const REPORTED_AFTER: Duration = Duration::from_secs(60);
+const REPORTED_AFTER: Duration = Duration::from_mins(1);
 /// A worker that has run for this long has recovered. An append to Kafka fails sooner.
 const RECOVERED_AFTER: Duration = Duration::from_secs(40);
 
@@ -112,7 +112,7 @@ async fn work_until_stopped(assignment: &Assignment, work: &Work) {
         if let Err(error) = outcome
             && !assignment.run.peers.is_fenced()
         {
-            if last_warning.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+            if last_warning.is_none_or(|at| at.elapsed() >= Duration::from_mins(1)) {
                 last_warning = Some(Instant::now());
                 tracing::warn!(%log, %error, "restarting a worker from its checkpoint");
             }

@@ -32,7 +32,7 @@ const MAX_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// frequent snapshots would displace the history themselves.
 const MAX_UNSPARED_BYTES: u64 = 1 << 30;
 /// Nothing is deleted meanwhile, so Kafka's disk limits the time and the number of attempts.
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 const MAX_RETRIES: u32 = 2;
 
 pub(crate) struct Sparing {

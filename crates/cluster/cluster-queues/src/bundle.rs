@@ -22,7 +22,7 @@ use crate::payloads::PayloadId;
 
 const MAX_FRAME_BYTES: usize = 32;
 /// The sender of a bundle that is incomplete for this long has failed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(10 * 60);
+const ABANDONED_AFTER: Duration = Duration::from_mins(10);
 
 #[derive(Serialize, Deserialize)]
 struct Frame {

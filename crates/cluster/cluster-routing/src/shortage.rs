@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A partition can wait briefly in any hand-over, until others have freed their memory.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// Each publisher may send at the rate that would fill the remaining room in this time.
-const FILL_TIME: Duration = Duration::from_secs(60);
+const FILL_TIME: Duration = Duration::from_mins(1);
 /// In the index of each partition, the message itself needs the memory of this many copies.
 const COST_PER_PARTITION: usize = 2;
 

@@ -36,7 +36,7 @@ impl Settings {
         Self {
             control: sluice_cluster_control::Settings::new(node, run, layout, resolve),
             queues: sluice_cluster_queues::Settings::default(),
-            retained_expiry_period: Duration::from_secs(60),
+            retained_expiry_period: Duration::from_mins(1),
             idle_check_period: Duration::from_secs(70),
             history_runtime: None,
         }

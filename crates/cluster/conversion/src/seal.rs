@@ -21,7 +21,7 @@ pub(crate) const SEAL_PREFIX: &[u8] = b"\0seal";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node counts as stopped after this much silence. Old nodes apply the same limit to each other.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(6);
-const MAX_PATIENCE: Duration = Duration::from_secs(300);
+const MAX_PATIENCE: Duration = Duration::from_mins(5);
 
 #[derive(Serialize, Deserialize)]
 struct Seal {

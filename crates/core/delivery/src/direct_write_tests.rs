@@ -96,7 +96,7 @@ impl Fixture {
             delayed_bytes: 1 << 20,
             delayed_memory: DelayedMemory::new(1 << 20),
             backlog_memory: crate::BacklogMemory::new(usize::MAX),
-            delayed_ttl: Duration::from_secs(600),
+            delayed_ttl: Duration::from_mins(10),
             topic_alias_max: 0,
             topic_alias_min_bytes: 50,
             outgoing_rate: None,

@@ -1,5 +1,6 @@
 //! Tests of an outbox with shared groups. The tests play the groups and the client.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -85,7 +86,7 @@ impl Member {
     fn new(settings: OutboxSettings) -> Self {
         let member = Self::joining(settings, false);
         member.joined("g", 1, 1..1);
-        assert!(matches!(member.requests()[..], [MemberRequest::Credit(IdBlock { first: 1, .. })]));
+        assert_matches!(member.requests()[..], [MemberRequest::Credit(IdBlock { first: 1, .. })]);
         member
     }
 
@@ -143,7 +144,7 @@ async fn repeated_pages_are_ignored_and_gaps_are_read() {
         member.page(numbers, QoS::AtLeastOnce, 4);
     }
     assert_eq!(member.outbox.in_flight(), 3);
-    assert!(matches!(member.requests()[..], [MemberRequest::Read { from: 4, .. }]));
+    assert_matches!(member.requests()[..], [MemberRequest::Read { from: 4, .. }]);
     member.page(4..8, QoS::AtLeastOnce, 4);
     assert_eq!((member.outbox.in_flight(), member.requests()), (7, vec![]));
 }

@@ -1,5 +1,6 @@
 //! Tests of the whole write side: outbox, writer task and queue.
 
+use std::assert_matches;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use super::{
 const HIGH_WATER_MARK: usize = 8 * 1024;
 const LOW_WATER_MARK: usize = 4 * 1024;
 const PAYLOAD_BYTES: usize = 1024;
-const STORAGE_DELAY: Duration = Duration::from_secs(3600);
+const STORAGE_DELAY: Duration = Duration::from_hours(1);
 
 pub(super) fn config() -> Arc<DeliveryConfig> {
     Arc::new(DeliveryConfig {
@@ -37,7 +38,7 @@ pub(super) fn config() -> Arc<DeliveryConfig> {
         delayed_bytes: 1 << 20,
         delayed_memory: DelayedMemory::new(1 << 20),
         backlog_memory: crate::BacklogMemory::new(usize::MAX),
-        delayed_ttl: Duration::from_secs(600),
+        delayed_ttl: Duration::from_mins(10),
         topic_alias_max: 0,
         topic_alias_min_bytes: 50,
         outgoing_rate: None,
@@ -761,7 +762,7 @@ async fn a_message_waits_while_its_packet_id_is_in_flight() {
         let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
         let (callback, mut pending) = pending_append();
         fixture.queues.session.reserve_ids(&fixture.queue, FIRST, range, callback, 0);
-        assert!(matches!(pending.outcome().await, sluice_storage::AppendOutcome::Stored(_)));
+        assert_matches!(pending.outcome().await, sluice_storage::AppendOutcome::Stored(_));
     }
     // An outbox learns the stored ranges only when its queue is attached.
     fixture.reconnect().await;

@@ -45,7 +45,7 @@ impl Config {
             shared_policy: Policy::RoundRobin,
             shared_unacknowledged_bytes: usize::MAX,
             copy_per_identifier: ClientPatterns::default(),
-            retained_expiry_period: Duration::from_secs(60),
+            retained_expiry_period: Duration::from_mins(1),
             retained_max_count: None,
             retained_max_bytes: None,
             delayed_max_bytes: DataLimit { total: 0, per_client: 0 },

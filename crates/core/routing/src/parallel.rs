@@ -99,7 +99,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
     async fn jobs_run_at_the_same_time_and_their_results_keep_their_order() {
         let running = Arc::new(AtomicUsize::new(0));
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         let job = |number| {
             let running = Arc::clone(&running);
             async move {

@@ -1,5 +1,7 @@
 //! Tests of rewrites. `tests/broker/message_rules` covers invalid rules, and the other kinds.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 use sluice_mqtt::{TopicError, TopicFilter};
 
@@ -31,9 +33,9 @@ fn a_placeholder_needs_a_value_of_one_level() {
     let rules = rewrites("all", &[["a", "(.)", "${username}/$1"]]);
     let topic = |username| rules.topic("a", Some(&Client { username, ..CLIENT }));
     assert_eq!(topic(Some("u$1")), Ok(Some("u$1/a".into())));
-    assert!(matches!(topic(None), Err(FillError::Missing(_))));
+    assert_matches!(topic(None), Err(FillError::Missing(_)));
     for name in ["a/b", "+", "#", "$SYS"] {
-        assert!(matches!(topic(Some(name)), Err(FillError::NotOneLevel(_))), "{name}");
+        assert_matches!(topic(Some(name)), Err(FillError::NotOneLevel(_)), "{name}");
     }
     assert_eq!(rules.topic("a", None), Ok(None));
 }

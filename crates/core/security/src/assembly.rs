@@ -36,7 +36,7 @@ use super::tenants::Memberships;
 use super::writes::Writes;
 
 /// How often expired blocks and old entries in the list of refused clients are removed.
-pub(crate) const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const PURGE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Authentication and access control. All sessions and the admin API share one instance.
 pub struct Security {

@@ -92,7 +92,7 @@ impl Default for Config {
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
             fast_login: FastLogin::DefaultKeyFile,
             record_unauthorized: true,
-            expired_blocks_ttl: Duration::from_secs(60),
+            expired_blocks_ttl: Duration::from_mins(1),
         }
     }
 }

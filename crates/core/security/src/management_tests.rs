@@ -1,5 +1,6 @@
 //! Tests changes to the credentials and blocked clients of a running [`Security`].
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use sluice_storage::{Position, Row, TableObserver};
@@ -50,7 +51,7 @@ async fn a_regex_credential_can_be_changed_when_no_more_can_be_added() {
     for number in 1..CN_EXPRESSIONS {
         save(None, number).await.expect("below the limit");
     }
-    assert!(matches!(save(None, CN_EXPRESSIONS).await, Err(ManageError::Conflict(_))));
+    assert_matches!(save(None, CN_EXPRESSIONS).await, Err(ManageError::Conflict(_)));
     save(Some(first.id.to_string()), CN_EXPRESSIONS).await.expect("an update adds no credential");
 }
 

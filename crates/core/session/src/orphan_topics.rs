@@ -17,10 +17,10 @@ use crate::row::format::SessionRow;
 use crate::state::tables::TableWriter;
 
 /// How often one node of the cluster searches for such topics.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+const SEARCH_INTERVAL: Duration = Duration::from_mins(1);
 /// A topic is deleted only after it has had no owner for this long, because a node may still be
 /// using it.
-const GRACE_PERIOD: Duration = Duration::from_secs(600);
+const GRACE_PERIOD: Duration = Duration::from_mins(10);
 
 /// Topics without an owner, and when they were first found. The map needs no limit of its own,
 /// because it holds only topics that the latest search has found.

@@ -65,7 +65,7 @@ pub use self::rotation::RefreshTokens;
 pub use self::tokens::Tokens;
 
 /// How often expired logouts and renewals are removed.
-const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+const PURGE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The accounts, API keys and logins of administrators and viewers.
 pub struct Accounts {

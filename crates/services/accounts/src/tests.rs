@@ -21,8 +21,8 @@ fn load(storage: &Memory) -> Result<Arc<Accounts>, StorageError> {
         username: "admin".into(),
         password: None,
         signing_key: None,
-        token_ttl: Duration::from_secs(60),
-        refresh_ttl: Duration::from_secs(60),
+        token_ttl: Duration::from_mins(1),
+        refresh_ttl: Duration::from_mins(1),
         oidc: None,
     };
     let tables = storage.stores().tables;

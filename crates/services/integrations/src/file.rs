@@ -388,7 +388,7 @@ mod tests {
         let is_incomplete = || files(&dir.path().join("a"))[0].0;
         assert!(is_incomplete(), "the file was completed too early");
         while is_incomplete() {
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            tokio::time::sleep(Duration::from_mins(1)).await;
         }
     }
 

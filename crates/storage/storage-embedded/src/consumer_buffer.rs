@@ -284,6 +284,8 @@ pub(super) fn item_bytes(item: &BufferedItem) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use sluice_mqtt::{ClientId, Delivery, QoS};
     use sluice_storage::{AddressedCopy, AddressedRecord, CopyOrigin, Incarnation, QueueKey};
 
@@ -318,7 +320,7 @@ mod tests {
             let item = BufferedItem::Log(item);
             buffer.push(&mut vec![PendingItem { offset: LogOffset::ZERO, item, bytes: 1 }], end);
             buffer.state.lock().ring[0].1 -= 3_600_000;
-            assert!(matches!(buffer.take(), BufferRead::Batch(_)));
+            assert_matches!(buffer.take(), BufferRead::Batch(_));
             assert_eq!(buffer.lag(end).1 / 3_600_000, 1);
         }
     }
@@ -335,7 +337,7 @@ mod tests {
     fn a_stream_of_table_rows_is_not_lag() {
         let buffer = idle_buffer();
         buffer.state.lock().end = LogOffset::new(100);
-        assert!(matches!(buffer.take(), BufferRead::Batch(_)));
+        assert_matches!(buffer.take(), BufferRead::Batch(_));
         buffer.push(&mut Vec::new(), LogOffset::new(200));
         assert!(buffer.lag(LogOffset::new(200)).1 < 3_600_000);
     }

@@ -38,10 +38,10 @@ pub struct Database(Arc<Pool>);
 impl Database {
     /// Does not connect. It blocks while it reads certificate files.
     pub fn open(config: DatabaseConfig) -> Result<Self, ConfigError> {
-        #[cfg(feature = "drivers")]
-        return Ok(Self(Pool::new(drivers::connector(&config)?, &config)));
-        #[cfg(not(feature = "drivers"))]
-        Err(ConfigError::NotBuilt(config.driver))
+        cfg_select! {
+            feature = "drivers" => Ok(Self(Pool::new(drivers::connector(&config)?, &config))),
+            _ => Err(ConfigError::NotBuilt(config.driver)),
+        }
     }
 
     /// The statement refers to the parameters as `$1` in PostgreSQL, and as `?` in MySQL. For Redis,

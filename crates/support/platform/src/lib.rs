@@ -31,7 +31,7 @@ mod tests {
     fn only_an_existing_process_has_a_usage() {
         let usage = process_usage(std::process::id()).unwrap();
         assert!((1 << 16..memory_bytes().unwrap()).contains(&usage.resident_bytes), "{usage:?}");
-        assert!(usage.threads > 0 && usage.age < Duration::from_secs(3600), "{usage:?}");
+        assert!(usage.threads > 0 && usage.age < Duration::from_hours(1), "{usage:?}");
         assert_eq!(process_usage(u32::MAX), None);
     }
 }

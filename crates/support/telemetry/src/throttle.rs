@@ -28,7 +28,7 @@ pub struct Throttle {
 
 impl Throttle {
     pub const fn per_minute() -> Throttle {
-        Throttle::every(Duration::from_secs(60))
+        Throttle::every(Duration::from_mins(1))
     }
 
     pub const fn every(period: Duration) -> Throttle {

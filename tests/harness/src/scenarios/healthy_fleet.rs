@@ -10,7 +10,7 @@ use crate::problem_watcher::Watcher;
 use crate::support::{Broker, Client, Connect, Level, prop, wire};
 
 const DEVICES: usize = 61;
-const DURATION: Duration = Duration::from_secs(600);
+const DURATION: Duration = Duration::from_mins(10);
 const STEP: Duration = Duration::from_millis(500);
 /// Early enough for the time of a planned absence to run out.
 const FIRST_RESTART: Duration = Duration::from_secs(90);

@@ -1,6 +1,7 @@
 //! The life of the tenant `acme`, beside `acme2`, whose names start alike. The functions build on
 //! each other. `first` is the node that deletes tenants.
 
+use std::assert_matches;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -77,7 +78,7 @@ pub fn a_name_is_given_once_and_takes_nothing_unasked(first: &Broker, second: &B
             let body = json!({ "name": name, "quotas": { "connections": 100 + index } });
             operator.post("/api/tenants", &body).status
         });
-        assert!(matches!(statuses, [200, 409] | [409, 200]), "{statuses:?}");
+        assert_matches!(statuses, [200, 409] | [409, 200]);
         for operator in &operators {
             let tenant = operator.get(&format!("/api/tenants/{name}")).ok();
             assert_eq!(tenant["quotas"]["connections"], if statuses[0] == 200 { 100 } else { 101 });

@@ -1,5 +1,7 @@
 //! The quotas and the usage of tenants. Each scenario has a tenant of its own.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, PASSWORD};
@@ -71,7 +73,7 @@ impl<'a> Site<'a> {
     pub fn expect_refused(&self, node: usize, id: &str) {
         let mut client = Client::open(self.node(node), Level::V5);
         client.send(&self.session(id).bytes());
-        assert!(matches!(client.recv(), Packet::Connack { code: QUOTA_EXCEEDED, .. }));
+        assert_matches!(client.recv(), Packet::Connack { code: QUOTA_EXCEEDED, .. });
     }
 
     /// Waits for the quota's name in the timeline and in a problem.
@@ -184,7 +186,7 @@ fn rates(nodes: &[Broker]) -> Site<'_> {
     site.expect_named("a", "bytesPerSecond");
     assert_eq!(reader.recv_and_ack().topic(), "0");
     reader.send(&wire::PINGREQ);
-    assert!(matches!(reader.recv(), Packet::Pingresp));
+    assert_matches!(reader.recv(), Packet::Pingresp);
     site.set_quotas(&json!({ "messagesPerSecond": 1000 }));
     publisher.expect_acks(AckKind::Puback, 1..=3);
     assert_eq!([(); 3].map(|()| reader.recv_and_ack().topic()), ["1", "2", "3"]);

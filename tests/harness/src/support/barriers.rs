@@ -1,5 +1,6 @@
 //! Waits for routing, and proves without a timer that no further message comes.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -34,7 +35,7 @@ impl Broker {
         self.delayed_marker.call_once(|| {
             let message = json!({ "topic": "$delayed/86400/settle/marker" });
             let response = operator.post("/api/mqtt/publish", &message);
-            assert!(matches!(response.status, 200 | 202), "{}", response.text);
+            assert_matches!(response.status, 200 | 202, "{}", response.text);
         });
         let workers = || -> Option<Vec<String>> {
             let partitions = operator.get("/api/partitions").ok();

@@ -17,9 +17,9 @@ use super::start::{Start, cluster_settings};
 use super::transport::Transport;
 
 /// Timeout for a request or a shutdown on a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
+const START_TIMEOUT: Duration = Duration::from_mins(5);
 /// Warnings that fail no test.
 const ALWAYS_ALLOWED: [&str; 4] = [
     // Repeats a drop, a refusal or another warning. The tests in `problems` check these lines.

@@ -1,5 +1,6 @@
 //! Applying the rows of different clients in parallel.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::thread::{self, ThreadId};
@@ -71,7 +72,7 @@ async fn one_thread_and_eight_give_equal_tables() {
         pending
     }));
     for mut put in puts {
-        assert!(matches!(put.outcome().await, AppendOutcome::Stored(_)));
+        assert_matches!(put.outcome().await, AppendOutcome::Stored(_));
     }
     let late = Node::start_with_threads(&servers, "d", 8).await;
     nodes[1].0.read_back().await.unwrap();

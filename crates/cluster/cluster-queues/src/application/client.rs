@@ -13,7 +13,7 @@ use super::topics::{DeliveryStates, ReaderId, TopicState};
 use crate::codec::StoredMessage;
 use crate::requests::Requests;
 
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(60);
+const FORWARD_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Client {

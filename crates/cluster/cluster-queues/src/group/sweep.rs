@@ -27,7 +27,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_PER_MESSAGE: Duration = Duration::from_millis(10);
 /// How long a member is asked last for a topic that it has declined.
-const AVOIDANCE: Duration = Duration::from_secs(60);
+const AVOIDANCE: Duration = Duration::from_mins(1);
 /// The most corrections of one sweep. The next sweep finds the rest.
 const MAX_CORRECTIONS: usize = 4096;
 

@@ -19,8 +19,8 @@ use crate::payload_log::PayloadScan;
 use crate::payloads::PayloadId;
 
 /// Garbage is mostly left by the previous owner, so the first search for it is early.
-const FIRST_CLEANING: Duration = Duration::from_secs(10 * 60);
-const CLEANING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const FIRST_CLEANING: Duration = Duration::from_mins(10);
+const CLEANING_INTERVAL: Duration = Duration::from_hours(24);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();

@@ -28,7 +28,7 @@ use crate::settings::Settings;
 /// How long a caller waits who can try again.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_secs(10);
 /// How long a caller waits who would have to end a connection.
-pub(crate) const LONG_WAIT: Duration = Duration::from_secs(60);
+pub(crate) const LONG_WAIT: Duration = Duration::from_mins(1);
 /// How long a request that nobody waits for collects others.
 const LINGER: Duration = Duration::from_millis(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -1,5 +1,6 @@
 //! APPLICATION queues, with their topics in memory.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,7 +129,7 @@ async fn nobody_waits_for_a_stalled_topic() {
     let node = cluster.owner(&["stalled", "other"]).await;
     open(&node, "stalled").await;
     open(&node, "other").await;
-    cluster.topics.set_delay(&queue("stalled"), Duration::from_secs(60));
+    cluster.topics.set_delay(&queue("stalled"), Duration::from_mins(1));
     let time = flood(&mut cluster, &node, &["stalled", "other"]).await;
     assert!(time < Duration::from_secs(5), "{time:?}");
     pass(1).await;
@@ -180,8 +181,8 @@ async fn only_the_newest_reader_can_save() {
     old.save(&reader(1), vec![1], 1).await.unwrap();
     assert_eq!(new.claim(&reader(2)).await.unwrap().delivery, [1]);
     new.save(&reader(2), vec![2], 1).await.unwrap();
-    assert!(matches!(old.save(&reader(1), vec![3], 1).await, Err(StorageError::Fenced)));
-    assert!(matches!(old.claim(&reader(1)).await, Err(StorageError::Fenced)));
+    assert_matches!(old.save(&reader(1), vec![3], 1).await, Err(StorageError::Fenced));
+    assert_matches!(old.claim(&reader(1)).await, Err(StorageError::Fenced));
     assert_eq!(old.claim(&reader(3)).await.unwrap().delivery, [2]);
 }
 

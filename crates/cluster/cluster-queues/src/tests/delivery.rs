@@ -1,5 +1,6 @@
 //! What a connection sees, and what that costs.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use sluice_cluster_services::Topic;
@@ -150,10 +151,7 @@ async fn an_earlier_connection_can_only_acknowledge() {
     let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 9 };
     session.reserve_ids(&queue, FIRST, range, Arc::clone(&outcomes) as _, 1);
     assert_eq!(outcomes.outcome(1).await, AppendOutcome::NotStored);
-    assert!(matches!(
-        session.open_with_epoch(&queue, FIRST, EPOCH).await,
-        Err(StorageError::Fenced)
-    ));
+    assert_matches!(session.open_with_epoch(&queue, FIRST, EPOCH).await, Err(StorageError::Fenced));
     old.ack("c", 1);
     assert_eq!(old.depth("c").await, Some(0));
 }

@@ -66,7 +66,7 @@ async fn run(seed: u64) {
         owner.block(&[]);
     };
     let receiving = join_all(CLIENTS.map(|(client, start)| receive_all(&node, client, start)));
-    let finished = timeout(Duration::from_secs(120), join(publishing, receiving)).await;
+    let finished = timeout(Duration::from_mins(2), join(publishing, receiving)).await;
     let ((), received) = finished.unwrap_or_else(|_| panic!("seed {seed} stalls"));
     for (client, texts) in names.into_iter().zip(received) {
         assert_eq!(texts, Vec::from_iter((0..MESSAGES).map(|n| n.to_string())), "seed {seed}");

@@ -1,5 +1,6 @@
 //! What subscribers receive, and what publishers are told.
 
+use std::assert_matches;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -118,7 +119,7 @@ async fn a_retained_duplicate_replaces_only_a_value_of_its_own_client() {
         [("p", a, "a"), ("p", b, "b"), ("p", a, "a"), ("p", b, "b"), ("q", a, "a"), ("p", b, "a")];
     for (client, message, value) in steps {
         let outcome = node.append(client, 1, message).outcome().await;
-        assert!(matches!(outcome, AppendOutcome::Stored(_)));
+        assert_matches!(outcome, AppendOutcome::Stored(_));
         assert_eq!(node.retained().unwrap(), value);
     }
     assert_eq!(observer.received().await["s"], ["a", "b", "a", "a"]);

@@ -1,5 +1,6 @@
 //! Nodes without sessions or queue owners.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,7 +173,7 @@ impl TestNode {
         let (callback, mut pending) = pending_append();
         let row = Row { table, key, value: Some(value) };
         self.control.tables().put(vec![row], Durability::Durable, callback, 0);
-        assert!(matches!(pending.outcome().await, AppendOutcome::Stored(_)));
+        assert_matches!(pending.outcome().await, AppendOutcome::Stored(_));
     }
 }
 

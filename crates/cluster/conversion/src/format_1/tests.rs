@@ -1,5 +1,7 @@
 //! STO-14: a sample of each kind of record, as the release 0.1.0 wrote it.
 
+use std::assert_matches;
+
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{CopyOrigin, Epoch, GroupId, LogOffset, RunId, Table};
 
@@ -59,7 +61,7 @@ fn commits_and_members_can_be_read() {
         ("failed", Membership::Failed { node: "a".into(), run: RunId::new(5) }),
         ("heartbeat", Membership::Heartbeat { node: "a".into(), commit: LogOffset::new(6) }),
     ] {
-        assert!(matches!(content(7, name), Content::Membership(read) if read == expected));
+        assert_matches!(content(7, name), Content::Membership(read) if read == expected);
     }
 }
 

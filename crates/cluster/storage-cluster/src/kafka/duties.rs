@@ -12,7 +12,7 @@ use sluice_storage::StorageError;
 use tokio::time::Instant;
 
 /// A duty that is not tried again within this time has moved to another node.
-const FORGET_AFTER: Duration = Duration::from_secs(600);
+const FORGET_AFTER: Duration = Duration::from_mins(10);
 /// Shorter failures are normal while Kafka elects new leaders.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 

@@ -246,7 +246,7 @@ mod tests {
     use crate::kafka::admin::TopicAdmin;
     use crate::kafka::damaged_batch::store_damaged_batch;
 
-    const FROZEN: Duration = Duration::from_secs(600);
+    const FROZEN: Duration = Duration::from_mins(10);
 
     #[test]
     fn a_scan_fails_after_a_checksum_error() {

@@ -71,9 +71,9 @@ pub(super) const DELETE_RETENTION_KEY: &str = "delete.retention.ms";
 
 /// How long a compacted topic keeps deletions. A starting node must read them all, so this is short
 /// until a [slow start](super::deletions) needs more.
-pub(super) const SHORT_DELETE_RETENTION: Duration = Duration::from_secs(5 * 60);
+pub(super) const SHORT_DELETE_RETENTION: Duration = Duration::from_mins(5);
 /// The same for the tables that control access, where deletions are rare.
-const LONG_DELETE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+const LONG_DELETE_RETENTION: Duration = Duration::from_hours(24);
 const ACCESS_TABLES: [Table; 2] = [Table::Credentials, Table::Blocked];
 
 /// How to create a topic.

@@ -8,7 +8,7 @@ use sluice_telemetry::{Throttle, clock};
 use tokio::time::Instant;
 
 /// How long the alert lasts if nobody acknowledges it. Further refusals do not prolong it.
-const DURATION: Duration = Duration::from_secs(300);
+const DURATION: Duration = Duration::from_mins(5);
 
 static LOG: Throttle = Throttle::per_minute();
 

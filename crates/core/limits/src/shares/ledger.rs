@@ -15,7 +15,7 @@ use super::reserve::{Growth, Reserve};
 use super::resource::{SharedResource, Sharing};
 
 /// Freed room stays with its tenant for between one and two such periods.
-pub(super) const RETURN_PERIOD: Duration = Duration::from_secs(60);
+pub(super) const RETURN_PERIOD: Duration = Duration::from_mins(1);
 
 /// The tenants' parts of one resource. The resource's owner reports every change, and enforces the
 /// limit itself. Without tenants, this refuses nothing.

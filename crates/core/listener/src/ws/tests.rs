@@ -1,5 +1,6 @@
 //! Tests with `tungstenite` as the WebSocket client.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -92,7 +93,7 @@ async fn a_flush_sends_a_queued_pong() {
 async fn the_connection_ends_with_a_close_frame() {
     let (mut ws, client) = pair(|mut client: Client| {
         client.close(None).unwrap();
-        assert!(matches!(client.read().unwrap(), Message::Close(None)));
+        assert_matches!(client.read().unwrap(), Message::Close(None));
     })
     .await;
     assert_eq!(ws.read(&mut [0; 10]).await.unwrap(), 0);
@@ -123,7 +124,7 @@ async fn the_connection_ends_with_a_close_frame() {
 async fn data_can_be_read_until_the_client_answers_the_close_frame() {
     let (mut ws, client) = pair(|mut client: Client| {
         client.send(Message::binary(b"late".to_vec())).unwrap();
-        assert!(matches!(client.read().unwrap(), Message::Close(_)));
+        assert_matches!(client.read().unwrap(), Message::Close(_));
         // This sends the answer, and may report that the connection is closed.
         drop(client.flush());
     })

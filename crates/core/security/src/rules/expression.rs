@@ -240,6 +240,8 @@ pub(crate) fn unsupported_expression(text: &str, error: &regex::Error) -> String
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::collection::vec;
     use proptest::prelude::*;
     use proptest::sample::select;
@@ -315,7 +317,7 @@ mod tests {
     fn a_list_with_too_many_fragments_is_compiled_as_a_whole() {
         let texts = vec!["[ab]/".repeat(100); 32];
         let list = ExpressionList::compile(&texts).unwrap();
-        assert!(matches!(list, ExpressionList::Whole(_)));
+        assert_matches!(list, ExpressionList::Whole(_));
         assert!(list.matches(&"a/".repeat(100)) && !list.matches(&"a/".repeat(101)));
     }
 }

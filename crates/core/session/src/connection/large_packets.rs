@@ -180,7 +180,7 @@ mod tests {
         let (mut stuck, mut next) = (node.connect(4, b's').await, node.connect(4, b'n').await);
         let packet = large_publish();
         stuck.stream.write_all(&packet[..200_000]).await.expect("the connection is open");
-        tokio::time::sleep(Duration::from_secs(60)).await;
+        tokio::time::sleep(Duration::from_mins(1)).await;
         stuck
             .stream
             .write_all(&packet[200_000..400_000])
@@ -227,7 +227,7 @@ mod tests {
         let packet = large_publish();
         for client in [&mut paused, &mut next] {
             let send = client.stream.write_all(&packet);
-            let sent = tokio::time::timeout(Duration::from_secs(60), send).await;
+            let sent = tokio::time::timeout(Duration::from_mins(1), send).await;
             sent.expect("memory is available").expect("the connection is open");
             assert_eq!(client.expect(PUBACK).await, [0, 7]);
         }

@@ -32,7 +32,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 const TAKEOVER_MS: u64 = 2000;
 /// The longest sleep, because the clock may be set. Also the delay after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 static CANCELLATION_LOG: Throttle = Throttle::per_minute();

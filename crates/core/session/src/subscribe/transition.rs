@@ -9,7 +9,7 @@ use sluice_rules::RewriteChange;
 use tokio::time::Instant;
 
 /// A node forgets a change if its coordinator is silent for this long.
-const LEASE: Duration = Duration::from_secs(60);
+const LEASE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TransitionId {

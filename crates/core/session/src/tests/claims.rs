@@ -68,7 +68,7 @@ async fn expect_subscribed(node: Node, mut subscriber: Client) {
 #[tokio::test(start_paused = true)]
 async fn a_clean_start_that_times_out_keeps_the_subscriptions() {
     let (node, subscriber) = node_with_subscriber(1).await;
-    let delay = Duration::from_secs(600);
+    let delay = Duration::from_mins(10);
     node.memory.set_faults(Faults { delay, ..Faults::default() });
     expect_refused_clean_start(&node).await;
     node.clear_faults();

@@ -1,5 +1,6 @@
 //! Tests changes of session ownership on the in-memory cluster engine.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,7 +72,7 @@ async fn a_client_refused_by_the_session_limit_has_no_session_after_its_node_cra
     assert_eq!(code, ReasonCode::QuotaExceeded as u8);
     b_storage.block(Traffic::ALL);
     drop((b, b_storage));
-    sleep(Duration::from_secs(60)).await;
+    sleep(Duration::from_mins(1)).await;
     assert!(!has_session(&a, "r").await);
 }
 
@@ -353,5 +354,5 @@ async fn an_unsubscribe_after_a_take_over_is_not_reported_as_a_storage_failure()
     };
     let packets = [packet];
     let (result, _new) = tokio::join!(handler.unsubscribe(&packets), take_over);
-    assert!(matches!(result, Err(EndReason::TakenOver)), "{result:?}");
+    assert_matches!(result, Err(EndReason::TakenOver));
 }

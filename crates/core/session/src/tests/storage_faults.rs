@@ -377,7 +377,7 @@ async fn an_unsubscribe_that_cannot_be_stored_disconnects_a_v3_client() {
     client.subscribe().await;
     node.reject_appends();
     client.send(UNSUBSCRIBE, &[0, 2, 0, 1, b't']).await;
-    let answer = tokio::time::timeout(Duration::from_secs(60), client.recv()).await;
+    let answer = tokio::time::timeout(Duration::from_mins(1), client.recv()).await;
     assert_eq!(answer, Ok(None), "the connection ends without UNSUBACK");
     node.clear_faults();
     let mut client = node.connect(4, b's').await;

@@ -19,7 +19,7 @@ use crate::{IncomingConnection, PeerInfo};
 /// these tests.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// How long clients have to reconnect after a crash before their Wills are published.
-const GRACE: Duration = Duration::from_secs(600);
+const GRACE: Duration = Duration::from_mins(10);
 
 /// Connects the MQTT 5 client `w`. Its Will has QoS 1, the topic `t`, and the given payload.
 async fn connect_with_will(node: &Node, expiry_s: u8, payload: u8) -> Client {

@@ -30,7 +30,7 @@ pub use self::config::OidcConfig;
 pub use self::error::OidcError;
 
 /// How long a user may take to log in at the provider.
-const ATTEMPT_TTL: Duration = Duration::from_secs(600);
+const ATTEMPT_TTL: Duration = Duration::from_mins(10);
 /// Logins that wait for the provider. Further ones are refused, so that a slow provider cannot
 /// occupy the HTTP server.
 const CONCURRENT_LOGINS: usize = 16;

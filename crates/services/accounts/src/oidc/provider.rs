@@ -29,7 +29,7 @@ use super::token_response::Tokens;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 256 * KB;
-const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+const KEY_REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 
 type Client<Endpoints> = oauth2::Client<
     BasicErrorResponse,

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,7 +168,7 @@ async fn template_values_cannot_cause_path_traversal() {
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
     assert_eq!(outcomes[4], Outcome::Delivered);
     for outcome in &outcomes[2..4] {
-        assert!(matches!(outcome, Outcome::Rejected(_)), "{outcomes:?}");
+        assert_matches!(outcome, Outcome::Rejected(_), "{outcomes:?}");
     }
     let paths: Vec<String> =
         server.take_received().into_iter().map(|request| request.path).collect();
@@ -197,7 +198,7 @@ async fn conditions_and_fields_select_what_is_sent() {
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
     let skipped = Outcome::Skipped;
     assert_eq!(outcomes[..4], [Outcome::Delivered, skipped.clone(), skipped.clone(), skipped]);
-    assert!(matches!(outcomes[4], Outcome::Rejected(_)), "{outcomes:?}");
+    assert_matches!(outcomes[4], Outcome::Rejected(_), "{outcomes:?}");
     let time = "2025-12-20T20:55:58.123Z";
     let expected = json!([{
         "t": 31, "big": 9_007_199_254_740_993_u64, "min": i64::MIN, "device": "1", "time": time,
@@ -216,7 +217,7 @@ async fn a_batch_is_sent_as_lines_and_only_bad_messages_are_rejected() {
         .target(json!({"requestFormat": "JSON_LINES", "sendOnlyMsgPayload": true}), json!({}));
     let messages = ["{\n\"a\": 1\r\n}", "text", "bad", "2"].map(|payload| message("a", payload));
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
-    assert!(matches!(&outcomes[2], Outcome::Rejected(reason) if reason.contains("status 400")));
+    assert_matches!(&outcomes[2], Outcome::Rejected(reason) if reason.contains("status 400"));
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
     let bodies: Vec<_> = server.take_received().into_iter().map(|request| request.body).collect();
     assert_eq!(bodies[0], "{ \"a\": 1  }\n\"text\"\n\"bad\"\n2\n");

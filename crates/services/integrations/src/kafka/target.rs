@@ -575,6 +575,8 @@ impl Target for KafkaTarget {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[cfg(not(feature = "kafka-tls"))]
@@ -678,7 +680,7 @@ mod tests {
         let target = open("${topic}").expect("valid settings");
         for topic in ["x".repeat(600), "a/b".into(), "..".into()] {
             let outcomes = target.deliver(&[Message { topic, ..Message::default() }]).await;
-            assert!(matches!(outcomes.as_deref(), Ok([Outcome::Rejected(_)])), "{outcomes:?}");
+            assert_matches!(outcomes.as_deref(), Ok([Outcome::Rejected(_)]));
         }
     }
 

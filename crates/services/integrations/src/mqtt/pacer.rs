@@ -110,7 +110,7 @@ mod tests {
     async fn no_second_exceeds_the_rate_even_after_a_pause() {
         for rate in [1, 100, 5000] {
             let mut pacer = Pacer::new(rate as u32);
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            tokio::time::sleep(Duration::from_mins(1)).await;
             let mut times = Vec::new();
             while times.len() < 3 * rate {
                 match pacer.try_take() {

@@ -24,7 +24,7 @@ const TOPICS_PER_STEP: usize = 100;
 /// A broker may close the connection because of a retained message, which each new connection would
 /// send again. So none are sent after this many disconnects within [`DISCONNECT_PERIOD`].
 const MAX_DISCONNECTS: usize = 3;
-const DISCONNECT_PERIOD: Duration = Duration::from_secs(3600);
+const DISCONNECT_PERIOD: Duration = Duration::from_hours(1);
 
 /// What to do with a message that Sluice retains.
 enum Action {

@@ -1,5 +1,6 @@
 //! Tests of one connection, on a stream in memory.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,7 +67,7 @@ async fn a_slow_broker_receives_the_whole_message() {
 async fn a_broker_that_stops_reading_causes_a_timeout() {
     let (mut session, _broker) = open(ProtocolVersion::V311, &[0x20, 2, 0, 0]).await;
     let published = timeout(2 * IO_TIMEOUT, publish(&mut session, 100_000)).await;
-    assert!(matches!(published, Ok(Err(BridgeError::Timeout))), "{published:?}");
+    assert_matches!(published, Ok(Err(BridgeError::Timeout)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,5 +102,5 @@ async fn a_pubcomp_does_not_make_a_denial_final() {
     let published =
         session.publish(&[&first, &second], &mut outcomes, &mut Pacer::new(0), &|| false).await;
     assert_eq!(outcomes, [Some(Outcome::Delivered), None]);
-    assert!(matches!(published, Err(BridgeError::NotAccepted(_))), "{published:?}");
+    assert_matches!(published, Err(BridgeError::NotAccepted(_)));
 }

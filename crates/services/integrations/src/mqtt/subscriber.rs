@@ -28,7 +28,7 @@ const MAX_MISSING_TOPICS: usize = 1000;
 /// If the witness takes longer, nothing is deleted or restored.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A message that the other broker does not accept delays the replay only for this long.
-const BACKLOG_STALL: Duration = Duration::from_secs(60);
+const BACKLOG_STALL: Duration = Duration::from_mins(1);
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Subscriber {

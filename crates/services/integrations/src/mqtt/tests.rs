@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,7 +84,7 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     let invalid = message("a/b\0", b"", 1);
     let messages = [first, message("a", b"1", 1), invalid, message("a", b"0", 0)];
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
-    assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
+    assert_matches!(&outcomes[2], Outcome::Rejected(_), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
     // The subscriber was offline, so it misses the QoS 0 message.
     let mut received = subscriber.receive(2).await;
@@ -510,9 +511,9 @@ async fn a_message_that_the_broker_treats_as_malformed_is_rejected() {
         let target = target(&server, json!({ "mqttVersion": version }));
         let messages = [message("b", b"1", 1), malformed, message("b", b"2", 1)];
         let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
-        assert!(
-            matches!(outcomes[..], [Outcome::Delivered, Outcome::Rejected(_), Outcome::Delivered]),
-            "{outcomes:?}"
+        assert_matches!(
+            outcomes[..],
+            [Outcome::Delivered, Outcome::Rejected(_), Outcome::Delivered]
         );
     }
 }
@@ -528,11 +529,9 @@ async fn an_ambiguous_disconnect_does_not_reject_an_ordinary_message() {
         let deep = "/".repeat(201);
         let messages = [message(&deep, b"!", 1), message(&deep, b"2", 1), message("c", b"!", 1)];
         let error = target.deliver(&messages).await.expect_err("the broker disconnects");
-        assert!(
-            matches!(
-                error.outcomes[..],
-                [Some(Outcome::Rejected(_)), Some(Outcome::Delivered), None]
-            ),
+        assert_matches!(
+            error.outcomes[..],
+            [Some(Outcome::Rejected(_)), Some(Outcome::Delivered), None],
             "{error:?}"
         );
     }

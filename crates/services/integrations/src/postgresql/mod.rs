@@ -35,7 +35,7 @@ const TABLE: &str = "clientConfiguration.table";
 const FIELDS: &str = "fields";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Starts a transaction with server-side timeouts. The server must time out before Sluice does,
 /// because a server that is waiting for a lock does not notice a closed connection. `SET LOCAL` is

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -286,7 +287,7 @@ async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
     let messages = [message(1, &long), message(2, "bad"), message(3, "good")];
     let outcomes = target(&server, "secret", "t", json!({"a": "payload"})).deliver(&messages).await;
     let outcomes = outcomes.expect("all outcomes are known");
-    assert!(matches!(&outcomes[0], Outcome::Rejected(reason) if reason.contains("index row")));
+    assert_matches!(&outcomes[0], Outcome::Rejected(reason) if reason.contains("index row"));
     assert_eq!(outcomes[1..], [Outcome::Rejected("refused".into()), Outcome::Delivered]);
 }
 
@@ -322,7 +323,7 @@ async fn messages_wait_for_a_missing_partition() {
     let partition = "CREATE TABLE rest PARTITION OF t DEFAULT";
     client.batch_execute(partition).await.expect("the partition is created");
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
-    assert!(matches!(outcomes[..], [Outcome::Delivered, Outcome::Rejected(_)]), "{outcomes:?}");
+    assert_matches!(outcomes[..], [Outcome::Delivered, Outcome::Rejected(_)]);
 }
 
 /// Waits until a query returns `true`.
@@ -374,10 +375,7 @@ async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class()
     ];
     let outcomes = target(&server, "secret", "t", fields).deliver(&messages).await;
     let outcomes = outcomes.expect("all outcomes are known");
-    assert!(
-        matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Rejected(_), Outcome::Delivered]),
-        "{outcomes:?}"
-    );
+    assert_matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Rejected(_), Outcome::Delivered]);
 }
 
 #[tokio::test]
@@ -389,7 +387,7 @@ async fn a_row_that_does_not_fit_in_a_page_is_rejected() {
     let messages = [message(1, &"x".repeat(10_000)), message(2, "good")];
     let outcomes = target(&server, "secret", "t", json!({"a": "payload"})).deliver(&messages).await;
     let outcomes = outcomes.expect("all outcomes are known");
-    assert!(matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]), "{outcomes:?}");
+    assert_matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]);
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ const MAX_BIRTHS: usize = 50_000;
 /// The index reads back this many births in total.
 const MAX_OLDER: usize = 3 * MAX_BIRTHS;
 /// After this time without a reader, the index starts again instead of catching up.
-const MAX_IDLE: Duration = Duration::from_secs(600);
+const MAX_IDLE: Duration = Duration::from_mins(10);
 /// How far the log is searched beyond the time of a message.
 const DISORDER_MS: u64 = 5000;
 

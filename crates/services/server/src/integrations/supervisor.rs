@@ -34,7 +34,7 @@ const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Far more than a node needs between creating an integration's session and storing its settings.
-const CREATION_TIME: Duration = Duration::from_secs(120);
+const CREATION_TIME: Duration = Duration::from_mins(2);
 
 /// Owns the tasks and the statuses of the integrations on this node.
 pub struct Supervisor {
@@ -480,6 +480,8 @@ async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
     use sluice_session::testing::Node;
     use tokio::sync::oneshot;
@@ -630,6 +632,6 @@ mod tests {
         assert_eq!(starts_s, [0, 1, 3, 7, 15, 31, 61, 91, 192]);
         let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["t"] }));
         let state = status.view(&settings.expect("valid settings")).expect("it has a state").state;
-        assert!(matches!(state, IntegrationState::Failed { .. }), "{state:?}");
+        assert_matches!(state, IntegrationState::Failed { .. });
     }
 }

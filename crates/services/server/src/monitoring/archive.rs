@@ -14,7 +14,7 @@ use super::drop_stats;
 use super::nodes::Monitoring;
 use super::series::{Scale, Step};
 
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_mins(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for storage.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -115,7 +115,7 @@ impl BrokerState {
     /// The values of the `load/…` topics: per-minute rates of the whole cluster, averaged over the
     /// last `minutes`.
     fn load_averages(&self, minutes: u64) -> Vec<(String, String)> {
-        let recent = self.monitoring.series(Duration::from_secs(minutes * 60));
+        let recent = self.monitoring.series(Duration::from_mins(minutes));
         let value = |(measure, values): (Measure, Vec<Option<f32>>)| {
             let name = match measure {
                 Measure::MessagesIn => "publish/received",

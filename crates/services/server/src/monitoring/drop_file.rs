@@ -18,7 +18,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: u64 = 16 << 10;
 const MAX_BYTES: u64 = 16 << 20;
 
-static ERROR_LOG: Throttle = Throttle::every(Duration::from_secs(3600));
+static ERROR_LOG: Throttle = Throttle::every(Duration::from_hours(1));
 
 /// One line of JSON for each row, the newest first.
 #[derive(Clone, Debug)]

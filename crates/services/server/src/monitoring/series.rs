@@ -262,14 +262,14 @@ mod tests {
         let now_ms = start_ms + day_ms;
         let minutes = recorder.minutes(Measure::Connections, now_ms - 1);
         assert_eq!((minutes.len(), minutes[2]), (1439, (start_ms + 120_000, 2.0)));
-        let short = recorder.series(Duration::from_secs(60), now_ms);
+        let short = recorder.series(Duration::from_mins(1), now_ms);
         assert_eq!((short.from, short.step_ms), (now_ms - 60_000, 5000));
         assert_eq!(connections(&short), [Some(1439.0); 12]);
-        let long = recorder.series(Duration::from_secs(24 * 3600), now_ms);
+        let long = recorder.series(Duration::from_hours(24), now_ms);
         assert_eq!(long.step_ms, 180_000);
         // Each value covers three minutes, so the second one is the average of 3, 4 and 5.
         assert_eq!((connections(&long).len(), connections(&long)[1]), (480, Some(4.0)));
-        let week = recorder.series(Duration::from_secs(7 * 24 * 3600), now_ms);
+        let week = recorder.series(Duration::from_hours(7 * 24), now_ms);
         assert!(connections(&week).len() <= MAX_VALUES as usize + 1);
         assert_eq!(connections(&week)[0], None, "the broker was not running");
         assert!(recorder.fine.0.len() <= FINE.steps_kept);
@@ -287,7 +287,7 @@ mod tests {
                 now_ms += interval_ms;
                 recorder.add(now_ms, &Load { connections: 7, ..Load::default() });
             }
-            let series = recorder.series(Duration::from_secs(15 * 60), now_ms);
+            let series = recorder.series(Duration::from_mins(15), now_ms);
             assert_eq!(connections(&series), [Some(7.0); 180], "{intervals_ms:?}");
         }
     }

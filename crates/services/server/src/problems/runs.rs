@@ -18,7 +18,7 @@ use super::checks::{Census, Checks, Saved};
 /// How many records the log should keep.
 pub const STORED_RUNS: usize = 256;
 /// The beginning and the end of an outage, and a new census, are stored at once.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, the checks begin without their earlier state.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);

@@ -37,7 +37,7 @@ const BEFORE_RESTART: &str = "from before the restart: ";
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a notification waits for the end of its problem to be stored.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
+const MAX_RETRY_PAUSE: Duration = Duration::from_mins(1);
 
 /// The problems of the whole cluster, as this node knows them.
 pub struct Problems {

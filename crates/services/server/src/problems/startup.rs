@@ -15,7 +15,7 @@ use super::problem::Problem;
 use super::webhook::Webhook;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
+const MAX_RETRY_PAUSE: Duration = Duration::from_mins(1);
 /// Loading much data is normal, so it may take this many times as long as a wait.
 const LOADING_FACTOR: u32 = 10;
 

@@ -65,7 +65,7 @@ use crate::wal::Wal;
 /// memory), or has removed this many from all APPLICATION queues together.
 const MAX_SCAN_ENTRIES: usize = 1_000_000;
 /// How often expired entries are removed from APPLICATION queues.
-const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckpointKind {

@@ -36,9 +36,9 @@ pub(super) fn empty_unused_segments(
         is_needed[segments.partition_point(|segment| segment.base <= offset) - 1] = true;
     })?;
     *next_search = Some(Instant::now() + SEARCH_INTERVAL.max(started.elapsed() * PAUSE_FACTOR));
-    for (pair, is_needed) in segments[..count].windows(2).zip(is_needed) {
-        if !is_needed && pair[0].end - pair[0].base > EMPTIED_BYTES {
-            pointers.wal.empty(&pair[0], &pair[1])?;
+    for ([segment, next], is_needed) in segments[..count].array_windows().zip(is_needed) {
+        if !is_needed && segment.end - segment.base > EMPTIED_BYTES {
+            pointers.wal.empty(segment, next)?;
         }
     }
     Ok(())

@@ -555,7 +555,7 @@ mod tests {
     async fn a_checkpoint_reopens_a_failed_database() {
         let folder = tempfile::tempdir().expect("a folder");
         let database = Arc::new(FjallDatabase::open(folder.path(), 1 << 20).expect("opens"));
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         let settings = EmbeddedSettings {
             checkpoint_every: hour,
             sync_every: hour,

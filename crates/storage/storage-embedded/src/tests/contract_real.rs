@@ -22,7 +22,7 @@ pub(super) fn config(options: Options) -> EmbeddedSettings {
         queue_limit: options.queue_limit,
         queue_ttl: Duration::from_millis(options.queue_ttl_ms),
         checkpoint_every: Duration::from_millis(5),
-        quota_windows: vec![Window { capacity: options.tokens, period: Duration::from_secs(3600) }],
+        quota_windows: vec![Window { capacity: options.tokens, period: Duration::from_hours(1) }],
         ..EmbeddedSettings::default()
     }
 }

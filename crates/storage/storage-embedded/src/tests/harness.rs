@@ -34,7 +34,7 @@ const FAR_FUTURE_MS: u64 = 1 << 50;
 
 pub(super) fn settings() -> EmbeddedSettings {
     let mut settings = EmbeddedSettings {
-        checkpoint_every: Duration::from_secs(3600),
+        checkpoint_every: Duration::from_hours(1),
         sync_every: Duration::ZERO,
         ..EmbeddedSettings::default()
     };

@@ -1,5 +1,6 @@
 //! The message history, and the facts about its messages.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use sluice_storage::facts::{QueueFate, RowSpan, RowState, Want};
@@ -98,14 +99,14 @@ async fn the_size_limit_overtakes_a_cursor_and_frees_the_disk() {
     let mut engine = with_history(settings(), MIB);
     let cursor = engine.stores.history.seek(Seek::Oldest).await.unwrap();
     fill(&mut engine, 0..30).await;
-    assert!(matches!(read_from(&engine, cursor).await, Err(HistoryError::Gone)));
+    assert_matches!(read_from(&engine, cursor).await, Err(HistoryError::Gone));
     let kept = numbers(&read_all(&engine).await);
     assert_eq!(kept, Vec::from_iter(kept[0]..90));
     assert!((12..=32).contains(&kept.len()), "{kept:?}");
     assert!(engine.embedded.checkpointer.wal.segments().len() <= 12);
 
     keep(&engine, 0);
-    assert!(matches!(engine.stores.history.kept().await, Err(HistoryError::Off)));
+    assert_matches!(engine.stores.history.kept().await, Err(HistoryError::Off));
     assert_eq!(engine.database.bytes(Space::Entries), 0);
     assert_eq!(engine.embedded.checkpointer.wal.segments().len(), 1);
 }
@@ -117,7 +118,7 @@ async fn a_reader_at_the_start_of_a_full_history_has_a_head_start() {
     let oldest = read_all(&engine).await.swap_remove(0);
     let cursor = engine.stores.history.seek(Seek::Oldest).await.unwrap();
     fill(&mut engine, 100..108).await;
-    assert!(matches!(engine.stores.history.message(oldest.id).await, Err(HistoryError::Gone)));
+    assert_matches!(engine.stores.history.message(oldest.id).await, Err(HistoryError::Gone));
     let first = numbers(&[oldest])[0];
     assert!(numbers(&read_all(&engine).await)[0] > first);
     assert_eq!(numbers(&read_from(&engine, cursor).await.unwrap()), Vec::from_iter(first..324));
@@ -142,10 +143,10 @@ async fn damage_shortens_the_history_but_a_wrong_cursor_does_not() {
     let oldest = engine.stores.history.seek(Seek::Oldest).await.unwrap();
     let offset = oldest.places()[0].0;
     let wrong = Cursor::new(oldest.incarnation(), vec![(offset + 64, 0)]);
-    assert!(matches!(read_from(&engine, wrong).await, Err(HistoryError::Gone)));
+    assert_matches!(read_from(&engine, wrong).await, Err(HistoryError::Gone));
     assert_eq!(read_all(&engine).await.len(), 36);
     engine.disk.damage(&format!("{:016x}.wal", offset.get()), 9000);
-    assert!(matches!(read_from(&engine, oldest).await, Err(HistoryError::Gone)));
+    assert_matches!(read_from(&engine, oldest).await, Err(HistoryError::Gone));
     assert_eq!(numbers(&read_all(&engine).await), Vec::from_iter(18..36));
 }
 

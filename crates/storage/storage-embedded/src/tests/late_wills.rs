@@ -1,5 +1,6 @@
 //! Tests for retained Wills that reach the log after messages of the client's next connection.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -51,7 +52,7 @@ async fn retain(engine: &Harness, message: MessageRef) {
     let rows = retained_rows_for_put(&message);
     let (callback, mut pending) = pending_append();
     engine.stores.tables.put(rows, Durability::Durable, callback, 0);
-    assert!(matches!(pending.outcome().await, AppendOutcome::Stored(_)));
+    assert_matches!(pending.outcome().await, AppendOutcome::Stored(_));
 }
 
 /// Stores the message `online`, and then a Will of an earlier connection. Returns the payloads in

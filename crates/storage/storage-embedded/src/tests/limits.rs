@@ -224,7 +224,7 @@ async fn the_age_limit_stops_at_the_first_valid_message() {
         engine.outcomes.stored(n).await;
     }
     engine.route().await;
-    let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::from_secs(3600) };
+    let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::from_hours(1) };
     let progress =
         engine.stores.queues.integration.apply_retention(&engine.queue, FIRST, limits).await;
     assert_eq!(progress.expect("applies").lost, 3);

@@ -1,5 +1,6 @@
 //! Copies that are stored as links to their original messages.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -275,7 +276,7 @@ async fn copies_leave_room_for_sessions_and_moves() {
     engine.open_queues(500).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let outcome = engine.copy(&message, queue(1), moved(queue(0), 1)).await;
-    assert!(matches!(outcome, AppendOutcome::Stored(_)));
+    assert_matches!(outcome, AppendOutcome::Stored(_));
 }
 
 /// Earlier releases let copies use the whole disk. There is no room to relocate the oldest message.

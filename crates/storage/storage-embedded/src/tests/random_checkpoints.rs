@@ -7,6 +7,7 @@
 //! A *chunk* is a database record with several entries of a queue. Each queue has a list of its
 //! chunks. A short list is part of the queue's record, and a long one is a separate record.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,7 +115,7 @@ impl Node {
         settings.max_log_bytes = 48 << 10;
         if random.below(3) == 0 {
             // A crash can then discard several checkpoints.
-            settings.sync_every = Duration::from_secs(3600);
+            settings.sync_every = Duration::from_hours(1);
         }
         if random.below(3) == 0 {
             settings.max_queue_memory_bytes = 64 << 10;
@@ -487,7 +488,7 @@ impl Scenario {
             if queue.is_open {
                 queue.check(&found.expect("reads"));
             } else {
-                assert!(matches!(found, Err(StorageError::Fenced)), "{} still exists", queue.key);
+                assert_matches!(found, Err(StorageError::Fenced), "{} still exists", queue.key);
             }
         }
         assert_eq!(self.node.stores.log.damage(), None);

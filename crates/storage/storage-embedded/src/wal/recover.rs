@@ -222,8 +222,8 @@ pub(super) fn recover(
     // frames that were lost in a crash. The end of the log must not be below the checkpoint.
     segments.set_end(end.max(replay_from));
     let successors = valid.iter().skip(1).map(|segment| &segment.header).chain([&header]);
-    let neighbours = runs.windows(2).filter(|pair| pair[0].segment == pair[1].segment);
-    let skipped = neighbours.map(|pair| pair[0].stop.at..pair[1].start);
+    let neighbours = runs.array_windows().filter(|[run, next]| run.segment == next.segment);
+    let skipped = neighbours.map(|[run, next]| run.stop.at..next.start);
     let lost_tails = successors
         .filter(|next| next.previous_end != LogOffset::ZERO)
         .map(|next| next.previous_end..next.base)

@@ -70,7 +70,7 @@ impl Segment {
     }
 
     fn holes(&self) -> impl Iterator<Item = Range<LogOffset>> {
-        self.runs.windows(2).map(|pair| pair[0].end..pair[1].start)
+        self.runs.array_windows().map(|[run, next]| run.end..next.start)
     }
 
     /// The end of the offsets that the segment has reserved or used.

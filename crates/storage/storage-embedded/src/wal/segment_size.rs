@@ -12,7 +12,7 @@ const FIRST_BYTES: u64 = 4 << 20;
 const GROW_BELOW: Duration = Duration::from_secs(10);
 /// The size halves if a segment lasts longer than this. Between the two times it stays the same, so
 /// that the files of removed segments can be reused.
-const SHRINK_ABOVE: Duration = Duration::from_secs(600);
+const SHRINK_ABOVE: Duration = Duration::from_mins(10);
 
 pub(super) fn first(max_bytes: u64) -> u64 {
     FIRST_BYTES.min(max_bytes)

@@ -48,7 +48,7 @@ const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 const SPACE_WAIT: Duration = Duration::from_secs(2);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Waiting delays all clients, so large messages that do not fit may cause it only this often.
-const LARGE_WAIT_INTERVAL: Duration = Duration::from_secs(60);
+const LARGE_WAIT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// After copies have not fitted, smaller ones are rejected for this long too, because they would
 /// overtake the first ones, which are retried later.

@@ -2,6 +2,7 @@
 //! an entry again after a replay, as long as no client receives it twice. These cases therefore do
 //! not check whether `append` detects duplicates.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
@@ -34,7 +35,7 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
         harness.publish(&["a", "b", "c"]).await;
         harness.publish(&["d", "e"]).await;
         for result in harness.route(&key, incarnation).await {
-            assert!(matches!(result, Appended::Added { .. }), "{key}: {result:?}");
+            assert_matches!(result, Appended::Added { .. }, "{key}");
         }
         let found = harness.queue(&key, incarnation).await;
         assert_eq!(texts(&found), ["a", "b", "c", "d", "e"], "{key}");
@@ -53,7 +54,7 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
     }
     let other =
         harness.stores.queues.session.read(&queue_keys()[0], Incarnation::new(8), 0, 9, 9999).await;
-    assert!(matches!(other, Err(StorageError::Fenced)), "the queue has another incarnation");
+    assert_matches!(other, Err(StorageError::Fenced), "the queue has another incarnation");
     assert_eq!(harness.stores.queues.inspect.depth(&device_queue(NAME)), 0);
 }
 

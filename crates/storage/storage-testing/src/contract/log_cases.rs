@@ -1,5 +1,6 @@
 //! Test cases for `PublishLog` and `LogConsumer`.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -149,7 +150,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
         while items.len() < 2 {
             items.extend(harness.next().await.items);
         }
-        assert!(matches!(items[0].1, LogItem::Publishes(_)));
+        assert_matches!(items[0].1, LogItem::Publishes(_));
         let LogItem::Addressed(found) = &items[1].1 else {
             panic!("round {round}: {:?} is not an addressed copy", items[1].1);
         };

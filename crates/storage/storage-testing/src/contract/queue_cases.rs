@@ -3,6 +3,7 @@
 //! `sent_below` is a sequence number. The messages below it may have been sent already, so the next
 //! connection sends them with DUP=1.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,10 +147,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
     harness.mark_received(&queue, SECOND, &[1]).await;
     harness.reserve(&queue, SECOND, id_range(1, 1, 9)).await;
     let read = harness.stores.queues.session.read(&queue, SECOND, 0, 9, 9999).await;
-    assert!(
-        matches!(read, Err(StorageError::Fenced)),
-        "a reader with another incarnation is fenced"
-    );
+    assert_matches!(read, Err(StorageError::Fenced), "a reader with another incarnation is fenced");
     let state = harness.open(&queue, FIRST).await;
     assert_eq!((state.next_seq, state.id_ranges.len()), (3, 0));
     let page = harness.page(&queue, FIRST, 0, 9).await;

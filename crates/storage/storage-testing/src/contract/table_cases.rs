@@ -153,11 +153,11 @@ pub async fn unsynced_and_durable_rows_of_a_key_keep_their_order(factory: &dyn F
         .map(|value| String::from_utf8_lossy(value).into_owned())
         .collect();
     assert_eq!(values, (0..40).map(|n| n.to_string()).collect::<Vec<_>>());
-    assert!(rows.windows(2).all(|pair| pair[0].0 < pair[1].0), "positions increase");
+    assert!(rows.array_windows().all(|[a, b]| a.0 < b.0), "positions increase");
     assert_eq!(rows[39].0, newest);
     let completed = harness.outcomes.all();
     assert!(completed.iter().all(|(_, outcome)| matches!(outcome, AppendOutcome::Stored(_))));
-    assert!(completed.windows(2).all(|pair| pair[0].0 < pair[1].0), "puts complete in order");
+    assert!(completed.array_windows().all(|[a, b]| a.0 < b.0), "puts complete in order");
 }
 
 /// Rows of `Table::Retained` are applied when the log consumer has processed everything before

@@ -60,7 +60,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        let queue_ttl = Duration::from_secs(7 * 24 * 60 * 60);
+        let queue_ttl = Duration::from_hours(7 * 24);
         Self { seed: 1, queue_limit: 10_000, queue_ttl, quota_windows: Vec::new() }
     }
 }

@@ -45,7 +45,7 @@ impl Factory for MemoryFactory {
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
                 quota_windows: vec![Window {
                     capacity: options.tokens,
-                    period: Duration::from_secs(3600),
+                    period: Duration::from_hours(1),
                 }],
             });
             memory.set_faults(faults);
@@ -112,5 +112,5 @@ async fn injected_faults_never_report_a_wrong_outcome() {
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {}
         }
     }
-    assert!(positions.windows(2).all(|pair| pair[0] < pair[1]));
+    assert!(positions.array_windows().all(|[a, b]| a < b));
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// acknowledgement, so until then a healthy reader looks like a stalled one.
 pub const FIRST_ACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a burst lasts after an acknowledgement or a restart. This leaves time to reconnect.
-pub const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+pub const ACK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The bytes that one of this many queues may use: all that the others leave, but at least an equal
 /// share. A queue that claims its share thus takes it from larger ones.

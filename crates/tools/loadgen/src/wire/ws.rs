@@ -162,11 +162,8 @@ fn frame_stage(header: &[u8]) -> io::Result<Option<WebSocketStage>> {
     let [first, second, lengths @ ..] = header else { return Ok(None) };
     let left = match (second, lengths) {
         (126, [high, low]) => u64::from(u16::from_be_bytes([*high, *low])),
-        (127, lengths) => match lengths.first_chunk() {
-            Some(bytes) => u64::from_be_bytes(*bytes),
-            None => return Ok(None),
-        },
-        (126, _) => return Ok(None),
+        (127, lengths) if let Some(bytes) = lengths.first_chunk() => u64::from_be_bytes(*bytes),
+        (126 | 127, _) => return Ok(None),
         (short @ 0..126, _) => u64::from(*short),
         (128.., _) => return Err(invalid("the broker sent a masked frame")),
     };

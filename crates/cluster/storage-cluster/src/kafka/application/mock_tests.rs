@@ -1,5 +1,6 @@
 //! Tests application logs with librdkafka's mock cluster.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -167,7 +168,7 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
     let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
     fixture.mock.topic_error(&fixture.log.topic, unknown).expect("hides the topic");
     let appended = fixture.append(1, 1).await;
-    assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{appended:?}");
+    assert_matches!(appended, Err(StorageError::Unavailable(_)));
     assert!(
         fixture.logs.registry.log(&fixture.log.queue, FIRST).is_some(),
         "the log is still in use"
@@ -294,7 +295,7 @@ async fn assert_reading_stops_at(store_damage: impl AsyncFnOnce(&Fixture)) {
     }
     for _ in 0..3 {
         let page = read(1).await;
-        assert!(matches!(page, Err(StorageError::Damaged(_))), "{page:?}");
+        assert_matches!(page, Err(StorageError::Damaged(_)));
     }
     // The mock cluster keeps 5 MiB of each partition.
     fixture.append(8, 900_000).await.expect("appends");

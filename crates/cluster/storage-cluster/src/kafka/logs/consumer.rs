@@ -24,7 +24,7 @@ const TAKE_BYTES: usize = 512 << 10;
 /// Readers are woken at the latest after this many events.
 const EVENTS_PER_PASS: usize = 1024;
 /// Every change interrupts the wait, so this only has to be finite.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) enum Fetched {
     /// Readers skip a record without content.

@@ -1,5 +1,6 @@
 //! Faults that only librdkafka's mock cluster can inject. `tests/cluster` uses a real Kafka.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::KafkaLogs;
 use crate::kafka::damaged_batch::{store_damaged_batch, store_wrong_version};
 use crate::{KafkaConfig, KafkaSettings};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PARTITIONS: u32 = 12;
 const LOG: LogId = Topic::Publish.partition(0);
 const TOPIC: &str = "tbmq.msg.all.publish";
@@ -201,7 +202,7 @@ async fn a_reader_stops_at_a_damaged_batch() {
             Some(version) => store_wrong_version(&broker, TOPIC, version, 3),
         }
         let error = kafka.read(LOG, Ok(RecordNumber::new(3))).await.unwrap_err();
-        assert!(matches!(&error, StorageError::Damaged(text) if text.contains(reason)), "{error}");
+        assert_matches!(&error, StorageError::Damaged(text) if text.contains(reason), "{error}");
     }
 }
 
@@ -214,7 +215,7 @@ fn invalid_data_is_fetched_again() {
     let mut cursor = Cursor::new(ReadFrom::Number(RecordNumber::FIRST), false);
     for number in (1..100).map(RecordNumber::new) {
         let invalid = Fetched::Error(Code::RD_KAFKA_RESP_ERR__BAD_MSG.into());
-        assert!(matches!(cursor.advance(invalid), Step::Refetch));
+        assert_matches!(cursor.advance(invalid), Step::Refetch);
         assert_eq!(cursor.fetch_from(), number);
         cursor.advance(Fetched::Record { number, term: 0, content: None });
     }

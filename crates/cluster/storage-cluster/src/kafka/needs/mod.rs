@@ -23,7 +23,7 @@ use super::topic_spec::{MAX_MESSAGE_BYTES_KEY, number};
 use crate::{KafkaConfig, UnmetNeed};
 
 /// Each validation of a topic uses up some of the quota for new partitions.
-const VALIDATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const VALIDATION_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The outcome of [`prepare`].
 pub struct Prepared {

@@ -1,6 +1,8 @@
 //! Round trips: a decoded packet is equal to the one that was encoded, for all packets and
 //! versions.
 
+use std::assert_matches;
+
 use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
 use super::arbitrary::{Sample, any_packet, packet, publish, version};
@@ -311,7 +313,7 @@ fn forwarded_properties_are_borrowed_if_they_are_contiguous() {
     let Ok(Packet::Publish(read)) = decode(&frame, Some(ProtocolVersion::V5), Peer::Client) else {
         panic!("not a PUBLISH");
     };
-    assert!(matches!(read.properties, std::borrow::Cow::Borrowed(_)));
+    assert_matches!(read.properties, std::borrow::Cow::Borrowed(_));
     assert_eq!(read.properties, [&user(b'a')[..], &is_binary, &user(b'b')].concat());
 }
 

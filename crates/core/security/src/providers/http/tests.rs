@@ -1,5 +1,7 @@
 //! Tests of the HTTP provider.
 
+use std::assert_matches;
+
 use sluice_telemetry::clock;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
@@ -23,9 +25,9 @@ fn decide(status: u16, body: &str) -> Decision {
 
 #[test]
 fn responses_are_interpreted_like_tbmq() {
-    assert!(matches!(decide(204, ""), Decision::Success { client_type: ClientType::Device, .. }));
+    assert_matches!(decide(204, ""), Decision::Success { client_type: ClientType::Device, .. });
     for body in [r#"{"result":"success"}"#, r#"{"result":"SUCCESS","other":1}"#] {
-        assert!(matches!(decide(200, body), Decision::Success { .. }), "{body}");
+        assert_matches!(decide(200, body), Decision::Success { .. }, "{body}");
     }
     let full = r#"{"result":"success","clientType":"APPLICATION","expiresInSeconds":5,
             "authRules":{"pubAuthRulePatterns":["a/.*"],"subAuthRulePatterns":[]}}"#;
@@ -37,9 +39,9 @@ fn responses_are_interpreted_like_tbmq() {
     assert_eq!(rules.subscribe, Some(Vec::new()));
     assert!(expires_at_ms.is_some_and(|end_ms| end_ms > clock::wall_ms()));
     for (status, body) in [(401, ""), (500, r#"{"result":"success"}"#), (302, "")] {
-        assert!(matches!(decide(status, body), Decision::Skipped(_)), "{status}");
+        assert_matches!(decide(status, body), Decision::Skipped(_), "{status}");
     }
-    assert!(matches!(decide(200, r#"{"result":"skipped"}"#), Decision::Skipped(_)));
+    assert_matches!(decide(200, r#"{"result":"skipped"}"#), Decision::Skipped(_));
     let bad = [
         r#"{"result":"failure"}"#,
         r#"{"result":"yes"}"#,
@@ -51,7 +53,7 @@ fn responses_are_interpreted_like_tbmq() {
         r#"{"result":"success","expiresInSeconds":-1}"#,
     ];
     for body in bad {
-        assert!(matches!(decide(200, body), Decision::Failure(_)), "{body}");
+        assert_matches!(decide(200, body), Decision::Failure(_), "{body}");
     }
 }
 
@@ -76,7 +78,7 @@ fn an_expired_decision_is_not_taken_from_the_cache() {
     let config = HttpConfig {
         service: HttpClientConfig { url: "http://localhost/".into(), ..Default::default() },
         content_type: "application/json".into(),
-        cache_ttl: Duration::from_secs(3600),
+        cache_ttl: Duration::from_hours(1),
         ..HttpConfig::default()
     };
     let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
@@ -108,7 +110,7 @@ async fn a_url_that_is_too_long_is_not_a_failure_of_the_service() {
     let attempt =
         ConnectAttempt { client_id: "c", username, password: None, peer: &peer, tenant: None };
     for _ in 0..HTTP_AUTH_FAILURES {
-        assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
+        assert_matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_)));
     }
     assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
 }
@@ -121,7 +123,7 @@ async fn a_closed_connection_does_not_open_the_circuit_breaker() {
     let config = HttpConfig {
         service: HttpClientConfig {
             url: format!("http://{}/", service.local_addr().expect("an address")),
-            timeout: Duration::from_secs(3600),
+            timeout: Duration::from_hours(1),
             ..Default::default()
         },
         content_type: "application/json".into(),
@@ -143,15 +145,15 @@ async fn a_closed_connection_does_not_open_the_circuit_breaker() {
             stream.read_u8().await.expect("a request");
         };
         let (outcome, ()) = tokio::join!(provider.check(&attempt), close);
-        assert!(matches!(outcome, Ok(AuthOutcome::Unavailable(_))));
+        assert_matches!(outcome, Ok(AuthOutcome::Unavailable(_)));
     }
     assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
     // A service that cannot be reached still opens the circuit breaker.
     drop(service);
     for _ in 0..HTTP_AUTH_FAILURES {
-        assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
+        assert_matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_)));
     }
-    assert!(matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_)));
+    assert_matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_));
 }
 
 /// Whether a request was sent. Such a request waits for the service, whereas one that the
@@ -167,7 +169,7 @@ async fn only_one_request_at_a_time_probes_a_failed_service() {
     let config = HttpConfig {
         service: HttpClientConfig {
             url: format!("http://{}/", service.local_addr().expect("an address")),
-            timeout: Duration::from_secs(3600),
+            timeout: Duration::from_hours(1),
             ..Default::default()
         },
         content_type: "application/json".into(),

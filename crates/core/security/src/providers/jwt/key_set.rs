@@ -242,7 +242,7 @@ mod tests {
             timeout: Duration::from_millis(100),
             ..HttpClientConfig::default()
         };
-        let set = KeySet::new(&config, Duration::from_secs(3600)).unwrap();
+        let set = KeySet::new(&config, Duration::from_hours(1)).unwrap();
         set.refresh_requested.notify_one();
         let within_pause = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS / 2);
         assert!(timeout(within_pause, set.refresh_periodically()).await.is_err());

@@ -26,7 +26,7 @@ const MIN_RATE: f64 = 32_768.0;
 const ANSWER_TIME: Duration = Duration::from_millis(500);
 /// Without a further delay, the rate rises ever faster: it has doubled after half of this time, and
 /// has no limit after all of it.
-const RELEASE_TIME: Duration = Duration::from_secs(60);
+const RELEASE_TIME: Duration = Duration::from_mins(1);
 /// Publishers can be this far ahead of the rate. A waiting one also checks this often.
 const STEP: Duration = Duration::from_millis(20);
 

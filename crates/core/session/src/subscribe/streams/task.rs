@@ -40,7 +40,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the position of a persistent session is stored while it acknowledges messages.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same without messages. The position must still keep ahead of the deletion of old history.
-const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_SAVE_INTERVAL: Duration = Duration::from_mins(1);
 /// How long the end of a connection waits for the position to be stored.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 

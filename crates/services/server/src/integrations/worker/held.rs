@@ -15,7 +15,7 @@ use crate::integrations::settings::IntegrationSettings;
 
 /// A suspect becomes a dead letter after this many strikes, if it has waited for [`SUSPECT_WAIT`].
 const MAX_STRIKES: u32 = 3;
-const SUSPECT_WAIT: Duration = Duration::from_secs(60);
+const SUSPECT_WAIT: Duration = Duration::from_mins(1);
 /// The maximum number of held messages that follow one failed retry as probes.
 const MAX_PROBES: usize = 100;
 

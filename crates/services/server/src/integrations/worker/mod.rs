@@ -58,7 +58,7 @@ const PENDING_PAGES: usize = 8;
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(50);
 /// The longest pause that a target can ask for.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 const PASSED: &str = "; other topics now pass it, even those of its publisher";
 
 pub(super) struct Worker {

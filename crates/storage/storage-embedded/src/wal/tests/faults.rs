@@ -1,5 +1,6 @@
 //! Tests of the log with write errors, full disks and damaged data.
 
+use std::assert_matches;
 use std::io::IoSlice;
 
 use sluice_storage::{LogIncarnation, LogOffset};
@@ -126,7 +127,7 @@ async fn the_log_does_not_open_if_an_unsynced_frame_changes_after_its_replay() {
             }
             Ok(())
         });
-    assert!(matches!(opened, Err(StorageError::Unavailable(_))), "{opened:?}");
+    assert_matches!(opened, Err(StorageError::Unavailable(_)));
     assert_eq!(append_ids(&open(&disk).1), [0], "the next start succeeds");
 }
 
@@ -262,10 +263,7 @@ async fn damage_is_reported_with_any_segment_size() {
     assert_eq!(callback.offset(0), format::FIRST_BASE + 4097);
     let image = disk.crash();
     image.damage(&format::file_name(callback.offset(0)), HEADER_BLOCK as usize + 50);
-    assert!(matches!(
-        open_at(&image.disk(), config, LogOffset::ZERO),
-        Err(StorageError::Damaged(_))
-    ));
+    assert_matches!(open_at(&image.disk(), config, LogOffset::ZERO), Err(StorageError::Damaged(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,7 +282,7 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
         let image = disk.crash();
         image.disk().remove(&format::file_name(segments[missing].base)).expect("removes");
         let opened = open_at(&image.disk(), small_segments(), LogOffset::ZERO);
-        assert!(matches!(opened, Err(StorageError::Damaged(_))), "segment {missing}");
+        assert_matches!(opened, Err(StorageError::Damaged(_)), "segment {missing}");
         if let Some(next) = segments.get(missing + 1) {
             open_at(&image.disk(), small_segments(), next.base)
                 .expect("the missing segment is not needed");

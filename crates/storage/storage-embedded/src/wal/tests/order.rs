@@ -1,5 +1,6 @@
 //! Tests the order of frames, group commit, segments and reads.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use sluice_storage::LogOffset;
@@ -22,7 +23,7 @@ async fn a_durable_append_completes_after_its_sync() {
     run_until_idle().await;
     let trace = disk.trace().split_off(before);
     let expected = [SimOp::Sync, SimOp::Mark(1), SimOp::Mark(2)];
-    assert!(matches!(trace[0], SimOp::Write { .. }), "{trace:?}");
+    assert_matches!(trace[0], SimOp::Write { .. }, "{trace:?}");
     assert_eq!(trace[1..], expected, "one write and one sync for both frames");
 }
 
@@ -103,7 +104,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
         assert_eq!(again.incarnation(), INCARNATION);
     }
     let between = open_at(&disk.crash().disk(), small_segments(), offsets[9] + 8);
-    assert!(matches!(between, Err(StorageError::Damaged(_))), "no frame starts there");
+    assert_matches!(between, Err(StorageError::Damaged(_)), "no frame starts there");
 }
 
 /// IN-8: a segment is removed only when none of its frames is needed.
@@ -128,7 +129,7 @@ async fn only_unneeded_segments_are_removed() {
         open_at(&disk.crash().disk(), small_segments(), callback.offset(59)).expect("opens");
     assert_eq!(replayed.len(), 1);
     let too_early = open_at(&disk.crash().disk(), small_segments(), callback.offset(3));
-    assert!(matches!(too_early, Err(StorageError::Damaged(_))), "this frame was removed");
+    assert_matches!(too_early, Err(StorageError::Damaged(_)), "this frame was removed");
     wal.remove_before(LogOffset::MAX).expect("removes");
     assert_eq!(wal.segments().len(), 1, "the current segment is kept");
 }
@@ -186,7 +187,7 @@ async fn an_error_during_the_replay_is_returned() {
     let opened = Wal::open(disk.disk(), small_segments(), LogOffset::ZERO, &mut |_, _, _, _| {
         Err(StorageError::Fenced)
     });
-    assert!(matches!(opened, Err(StorageError::Fenced)));
+    assert_matches!(opened, Err(StorageError::Fenced));
 }
 
 struct PanickingApplier(Arc<AtomicBool>);

@@ -54,7 +54,7 @@ mod tests {
     async fn only_small_requests_beyond_a_burst_cause_a_pause() {
         let linger = Duration::from_millis(3);
         let mut pace = Pace::new(linger);
-        tokio::time::advance(Duration::from_secs(60)).await;
+        tokio::time::advance(Duration::from_mins(1)).await;
         (0..BURST_REQUESTS).for_each(|_| pace.charge([100]));
         (0..1000).for_each(|_| pace.charge([LARGE_REQUEST_BYTES]));
         assert_eq!(pace.pause(), Duration::ZERO);

@@ -2,6 +2,8 @@
 
 mod holding;
 
+use std::assert_matches;
+
 use serde_json::json;
 use sluice_integrations::{TargetRestrictions, TemporaryError, open};
 use sluice_mqtt::{ClientId, Delivery, QoS};
@@ -153,7 +155,7 @@ async fn a_success_does_not_hide_that_another_request_is_still_failing() {
     worker.start_requests();
     let success = worker.requests.join_next().await.expect("a request has started");
     worker.finish_request(success).unwrap();
-    assert!(matches!(state(&worker), IntegrationState::Retrying { .. }));
+    assert_matches!(state(&worker), IntegrationState::Retrying { .. });
     worker.finish_request(Ok(Finished { index: failing, ..Finished::default() })).unwrap();
     assert_eq!(state(&worker), IntegrationState::Running);
 }
@@ -162,7 +164,7 @@ async fn a_success_does_not_hide_that_another_request_is_still_failing() {
 async fn retry_after_delays_all_requests() {
     let storage = Memory::new(MemoryConfig::default());
     let (mut worker, failing) = worker_with_one_message(&storage).await;
-    worker.finish_request(Ok(failure(failing, Some(Duration::from_secs(60))))).unwrap();
+    worker.finish_request(Ok(failure(failing, Some(Duration::from_mins(1))))).unwrap();
     for (seconds, requests) in [(59, 0), (1, 2)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
         worker.start_requests();
@@ -174,7 +176,7 @@ async fn retry_after_delays_all_requests() {
 async fn a_batch_that_has_reached_its_byte_limit_does_not_wait() {
     let storage = Memory::new(MemoryConfig::default());
     let mut worker = worker_of(&storage, &batch_of("publisher", &["x"], None), 1).await;
-    worker.settings.batch_wait = Duration::from_secs(60);
+    worker.settings.batch_wait = Duration::from_mins(1);
     worker.read().await.unwrap();
     for (batch_bytes, requests) in [(1000, 0), (10, 1)] {
         worker.settings.batch_bytes = batch_bytes;

@@ -131,10 +131,10 @@ impl Config {
             compression: compression(&given),
             max_pause: millis("linger.ms").unwrap_or(DEFAULT_LINGER),
             replica_timeout: millis("request.timeout.ms").unwrap_or(Duration::from_secs(30)),
-            answer_timeout: millis("socket.timeout.ms").unwrap_or(Duration::from_secs(60)),
+            answer_timeout: millis("socket.timeout.ms").unwrap_or(Duration::from_mins(1)),
             refresh_interval: (intervals.into_iter().flatten())
                 .filter(|interval| !interval.is_zero())
-                .fold(Duration::from_secs(60), Duration::min),
+                .fold(Duration::from_mins(1), Duration::min),
         })
     }
 

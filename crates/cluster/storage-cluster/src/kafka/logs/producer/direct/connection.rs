@@ -250,6 +250,7 @@ pub(super) fn check(error_code: i16) -> Result<(), ResponseError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use rdkafka::mocking::MockCluster;
@@ -293,13 +294,13 @@ mod tests {
             };
             tokio::join!(async { Connection::open(&address, &config).await.map(drop) }, forward).0
         };
-        assert!(matches!(open(&client).await, Err(Failure::Unsupported(_))));
+        assert_matches!(open(&client).await, Err(Failure::Unsupported(_)));
         for failures in [2, MAX_UNSUPPORTED - 1] {
             open(&server).await.unwrap();
             for _ in 0..failures {
-                assert!(matches!(open(&client).await, Err(Failure::Broken(_))));
+                assert_matches!(open(&client).await, Err(Failure::Broken(_)));
             }
         }
-        assert!(matches!(open(&client).await, Err(Failure::Unsupported(_))));
+        assert_matches!(open(&client).await, Err(Failure::Unsupported(_)));
     }
 }
