@@ -116,7 +116,7 @@ const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
 /// Checks that each row for an ID in `BOTH_ENGINES` names tests with both kinds of storage.
-/// `on_cluster` is the text of `tests/broker/on_cluster.txt`, whose modules run on both kinds.
+/// `on_cluster` is the text of `tests/broker/on_cluster.txt`, whose tests run on both kinds.
 pub(crate) fn both_engines(text: &str, on_cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
@@ -126,14 +126,14 @@ pub(crate) fn both_engines(text: &str, on_cluster: &str) -> Vec<String> {
             continue;
         }
         let paths = || in_backticks(row).filter(|name| name.ends_with(".rs"));
-        let shared = |path: &str| {
-            let name = path.strip_prefix("tests/broker/");
-            let module = name.map(|name| name.replace(".rs", "::").replace('/', "::"));
-            let mut prefixes = on_cluster.lines().filter(|line| !line.is_empty());
-            module.is_some_and(|module| prefixes.any(|prefix| module.starts_with(prefix)))
+        let is_repeated = |path: &str| {
+            let Some(file) = path.strip_prefix("tests/broker/") else { return false };
+            let module = file.replace("/mod.rs", ".rs").replace(".rs", "::").replace('/', "::");
+            let mut repeated = on_cluster.lines().filter_map(|test| test.strip_prefix(&module));
+            repeated.any(|test| in_backticks(row).any(|name| name == test))
         };
         let runs_on_all_engines = |path: &str| {
-            path.starts_with("crates/storage/storage-testing/src/contract/") || shared(path)
+            path.starts_with("crates/storage/storage-testing/src/contract/") || is_repeated(path)
         };
         let on_kafka = |path: &str| {
             runs_on_all_engines(path)
@@ -160,6 +160,19 @@ pub(crate) fn both_engines(text: &str, on_cluster: &str) -> Vec<String> {
         }
     }
     errors
+}
+
+/// Checks that each line of `tests/broker/on_cluster.txt` names a test.
+pub(crate) fn repeated_tests(on_cluster: &str, files: &[Source]) -> Vec<String> {
+    let exists = |line: &str| {
+        let (module, test) = line.rsplit_once("::").unwrap_or_default();
+        let path = format!("tests/broker/{}", module.replace("::", "/"));
+        let is_module =
+            |file: &&Source| matches!(file.path.strip_prefix(&path), Some(".rs" | "/mod.rs"));
+        files.iter().filter(is_module).any(|file| has_test(file, test, files))
+    };
+    let missing = on_cluster.lines().filter(|line| !line.starts_with('#') && !exists(line));
+    missing.map(|line| format!("tests/broker/on_cluster.txt: there is no test `{line}`")).collect()
 }
 
 /// Checks every reference to a design decision: `decisions/` with a number or file name. Rust files

@@ -120,6 +120,7 @@ fn flow_control_is_tested_on_both_storage_engines() {
     let text = source::read("docs/requirements.md").unwrap();
     let on_cluster = source::read("tests/broker/on_cluster.txt").unwrap();
     assert_none(documents::both_engines(&text, &on_cluster));
+    assert_none(documents::repeated_tests(&on_cluster, &rust_files(&["tests"])));
 }
 
 #[test]
