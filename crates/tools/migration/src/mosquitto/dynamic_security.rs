@@ -164,9 +164,7 @@ impl DynamicSecurity {
         }
         let mut ambiguous = Ambiguous::new();
         let mut clients = by_name(file.clients, "user", |client| &client.username, &mut ambiguous);
-        clients.retain(|name, _| !name.contains(INVALID));
         for (name, client) in &mut clients {
-            client.disabled |= client.clientid.as_ref().is_some_and(|id| id.contains(INVALID));
             client.disabled |= ambiguous.contains(&("user", name.clone()));
         }
         let groups = by_name(file.groups, "group", |group| &group.groupname, &mut ambiguous);
