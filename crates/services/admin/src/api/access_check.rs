@@ -15,9 +15,9 @@ use sluice_security::{AccessDecision, AccessQuery, Configurable, Operation, Tria
 use sluice_session::{self as session, Destination, SessionView, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::JsonBody;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

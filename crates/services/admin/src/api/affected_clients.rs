@@ -9,10 +9,10 @@ use sluice_security::{AuthRules, Block, ClientSelector};
 use sluice_session::ClientCount;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Scoped};
 use super::blocked_clients::BlockBody;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

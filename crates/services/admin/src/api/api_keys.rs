@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use sluice_accounts::{Account, ApiKey, KeyAccess, KeySource, Privileges, Role, full_name};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Scoped};
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
 use super::scope::Scope;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use sluice_events::history::{AuditCursor, AuditEntry, AuditKind, AuditList};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{QueryParams, Viewer};
+use super::handler::routes;
 use super::history::explain_if_empty;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

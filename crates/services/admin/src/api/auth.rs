@@ -14,12 +14,12 @@ use sluice_accounts::{
 use sluice_events::history::{AuditEntry, AuditKind};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{
     Administrator, ClientAddress, JsonBody, QueryParams, Scoped, UNKNOWN_USER, Viewer, log_login,
 };
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::RoleName;
 use super::scope::existing_tenant;

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use sluice_security::Configurable;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use crate::config::Dialect;

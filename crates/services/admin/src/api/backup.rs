@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, TOKEN_HEADER};
+use super::handler::routes;
 use super::state::{Api, WriteBackup};
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};

@@ -11,10 +11,10 @@ use sluice_security::{Block, BlockType, MatchTarget, UnauthorizedClient};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::filters::{AnyOf, TimeRange};
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, entry_name};
 use super::schemas::{BlockTypeName, MatchTargetName};
 use super::state::{Api, blocking};

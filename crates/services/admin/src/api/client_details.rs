@@ -12,9 +12,9 @@ use sluice_mqtt::ClientId;
 use sluice_session::{ConnectionState, DeliverySnapshot, WillView};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams, Scoped};
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

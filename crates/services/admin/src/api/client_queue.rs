@@ -11,12 +11,12 @@ use sluice_session::Emptied;
 use sluice_storage::QueuedMessage;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Scoped};
 use super::client_details::ClientParams;
 use super::clients::session_error;
 use super::decoding::DecodedPayload;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

@@ -11,9 +11,9 @@ use sluice_mqtt::{QoS, RetainHandling, SubscriptionOptions, TopicFilter};
 use sluice_session::{EditError, SubscriptionEdit};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Scoped};
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

@@ -13,10 +13,10 @@ use sluice_session::{TraceEntry, TraceEntryKind, TraceReader};
 use tokio::time::{Instant, sleep};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{QueryParams, Scoped, TraceViewer};
 use super::client_details::ClientParams;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::connection::{ConnectionInfo, RequestGuard};

@@ -14,10 +14,10 @@ use sluice_session::{SessionError, SessionView, SubscriptionView};
 use sluice_storage::is_integration;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Scoped};
 use super::filters::{AnyOf, Comparison, TimeRange};
+use super::handler::routes;
 use super::page::{
     PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, Sortable, TextSearch, contains,
     entry_name, is_listed,

@@ -14,12 +14,12 @@ use sluice_user_files::csv::{Splitter, detect_fields};
 use sluice_user_files::normalize_text;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, ClientAddress, Scoped};
 use super::credential_columns::{self, Column, ColumnType, Header};
 use super::credentials::{credentials_id, tenancy};
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::state::Api;
 use crate::config::Dialect;
 use crate::http::error::{ApiError, ErrorBody};

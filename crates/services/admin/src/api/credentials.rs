@@ -13,11 +13,11 @@ use sluice_security::{
 };
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, ClientAddress, QueryParams, Scoped};
 use super::credential_body::CredentialBody;
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 use super::scope::{Scope, existing_tenant};
 use super::state::Api;

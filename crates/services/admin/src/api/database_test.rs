@@ -14,10 +14,10 @@ use sluice_security::{
 };
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody};
 use super::access_check::{CheckReply, CheckedOperation};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use sluice_routing::DelayedMessage;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Scoped};
 use super::decoding::DecodedPayload;
+use super::handler::routes;
 use super::page::ScanParams;
 use super::scope::Scope;
 use super::state::Api;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use sluice_security::Deletion;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};

@@ -12,9 +12,9 @@ use sluice_telemetry::drop_stats::{self, DroppedRow, RowFilter};
 use sluice_telemetry::{Direction, DropReason};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams};
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey, entry_name};
 use super::scope::Scope;
 use super::state::Api;

@@ -16,9 +16,9 @@ use sluice_security::definition::parse_json;
 use sluice_server::integrations::Integration;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, ClientAddress, JsonBody, Scoped};
+use super::handler::routes;
 use super::integrations::IntegrationBody;
 use super::payload_schemas::{SchemaBinding, SchemaSource};
 use super::scope::Scope;

@@ -12,9 +12,9 @@ use sluice_events::history::{ClientEvent, ClientEventKind, Event};
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::QueryParams;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use sluice_storage::{HistoryChoice, HistoryPolicy};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody};
 use super::browsing::excluded_topics;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

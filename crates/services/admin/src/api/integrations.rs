@@ -18,11 +18,11 @@ use sluice_server::integrations::{
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, HistoryViewer, JsonBody, QueryParams, Viewer};
 use super::decoding::DecodedPayload;
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::state::Api;
 use super::tbmq;

@@ -7,9 +7,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, Viewer};
+use super::handler::routes;
 use super::state::Api;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use sluice_telemetry::{log_filter, set_log_filter};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Viewer};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -15,9 +15,9 @@ use sluice_rules::{Client, Edit, FillError, Kind, Rewrites};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::handler::routes;
 use super::rewrite_changes::{self, api_error, audit_action, audit_target};
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};

@@ -19,11 +19,11 @@ use sluice_storage::{HistoryError, MessageView, PastMessage};
 use tokio::task::spawn_blocking;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams, Scoped, StreamViewer};
 use super::browsing::{PastPayload, TopicHints, between_one_and, history_error, integration_names};
 use super::decoding::DecodedPayload;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::connection::{ConnectionInfo, RequestGuard};

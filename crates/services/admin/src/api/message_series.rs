@@ -9,10 +9,10 @@ use sluice_history::browse::{self, Point, Query};
 use sluice_mqtt::check_topic_name;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::browsing::{CoverageBody, TopicHints, history_error, scan_time};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

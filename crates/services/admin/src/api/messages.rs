@@ -24,10 +24,10 @@ use sluice_session::{PublishError, ServerMessage};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Scoped, StreamViewer};
 use super::decoding::DecodedPayload;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::config::Dialect;

@@ -37,6 +37,7 @@ mod dry_run;
 mod explain;
 mod filters;
 mod grant_body;
+mod handler;
 mod history;
 mod history_setting;
 mod integrations;

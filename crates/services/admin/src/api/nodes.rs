@@ -7,9 +7,9 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

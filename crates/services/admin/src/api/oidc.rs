@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use sluice_accounts::{OidcError, OidcLogin, OidcRedirect};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{ClientAddress, JsonBody, UNKNOWN_USER, log_login};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

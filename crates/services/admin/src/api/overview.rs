@@ -18,9 +18,9 @@ use sluice_telemetry::problems::{ProblemKind, Severity};
 use tokio::time::{Instant, sleep_until};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{QueryParams, StreamViewer, Viewer};
+use super::handler::routes;
 use super::problems::ProblemDetails;
 use super::state::Api;
 use crate::http::connection::ConnectionInfo;

@@ -8,9 +8,9 @@ use serde::Serialize;
 use sluice_storage::PartitionStatus;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::Viewer;
+use super::handler::routes;
 use super::state::Api;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use sluice_payloads::{Binding, SchemaError};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::handler::routes;
 use super::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -10,9 +10,9 @@ use sluice_server::problems::{Format, Target, WebhookError};
 use sluice_telemetry::problems::Severity;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Viewer};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -10,9 +10,9 @@ use sluice_server::problems::{Episode, Problem, Silence, SilenceError};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

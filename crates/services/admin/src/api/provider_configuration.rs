@@ -13,10 +13,10 @@ use sluice_security::definition::parse_json;
 use sluice_security::{Configurable, StoredProvider};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, Viewer};
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -15,11 +15,11 @@ use sluice_routing::RetainedCursor;
 use sluice_storage::MessageRef;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Scoped};
 use super::decoding::DecodedPayload;
 use super::filters::{AnyOf, TimeRange};
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, contains, entry_name};
 use super::retained_pages::retained_page;
 use super::scope::Scope;

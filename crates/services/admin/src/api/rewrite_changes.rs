@@ -13,10 +13,10 @@ use sluice_session::{Affected, Bindings, RewriteError, RewriteReport};
 use sluice_telemetry::task;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody};
 use super::browsing::integration_names;
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -10,9 +10,9 @@ use sluice_settings::{EffectiveSetting, Origin, Schema, SettingDescription, reda
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, Viewer};
+use super::handler::routes;
 use super::state::{Api, ReloadReport};
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -14,9 +14,9 @@ use sluice_session::{GroupView, MemberView, ShareDraft, ShareError};
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey, contains};
 use super::scope::Scope;
 use super::state::Api;

@@ -9,9 +9,9 @@ use serde::Serialize;
 use sluice_server::monitoring::SlowSubscriber;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::Viewer;
+use super::handler::routes;
 use super::state::Api;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {

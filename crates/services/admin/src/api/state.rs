@@ -136,11 +136,17 @@ pub(super) async fn blocking<T: Send + 'static>(
     api: Arc<Api>,
     work: impl FnOnce(&Api) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
+    let (sender, output) = tokio::sync::oneshot::channel();
+    run_blocking(Box::new(move || drop(sender.send(work(&api))))).await?;
+    output.await.map_err(|_| ApiError::storage())
+}
+
+/// Not generic, so that Tokio's code for tasks is compiled once.
+async fn run_blocking(work: Box<dyn FnOnce() + Send>) -> Result<(), ApiError> {
     let Ok(permit) = BLOCKING_PERMITS.acquire().await else { return Err(ApiError::storage()) };
     let job = tokio::task::spawn_blocking(move || {
-        let output = work(&api);
+        work();
         drop(permit);
-        output
     });
     Ok(job.await?)
 }

@@ -11,9 +11,9 @@ use serde::Serialize;
 use sluice_storage::StorageUse;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::Viewer;
+use super::handler::routes;
 use super::state::{Api, MeasuredStorage, blocking};
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -10,10 +10,10 @@ use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_session::SubscriptionView;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::QueryParams;
 use super::filters::AnyOf;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey, TextSearch, entry_name};
 use super::scope::Scope;
 use super::shares::{self, GroupBody, GroupFilters};

@@ -11,9 +11,9 @@ use sluice_tenants::{DAY_MS, KEPT_DAYS, Quotas, Totals};
 use time::UtcDateTime;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::QueryParams;
+use super::handler::routes;
 use super::schemas::{TenantCurrentUsage, TenantQuotas};
 use super::scope::Scope;
 use super::state::Api;

@@ -14,10 +14,10 @@ use sluice_telemetry::clock;
 use sluice_tenants::{Quotas, Tenant, TenantError, TenantState};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::grant_body::GrantBody;
+use super::handler::routes;
 use super::page::{PageData, PageParams, Pager, SortKey};
 use super::schemas::{TenantQuotas, TenantStateName};
 use super::state::{Api, blocking};

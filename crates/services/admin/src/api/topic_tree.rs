@@ -12,13 +12,13 @@ use sluice_storage::{HistoryError, MessageRef};
 use sluice_telemetry::clock;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::{HistoryViewer, QueryParams, Scoped};
 use super::browsing::{
     CoverageBody, PastPayload, TopicHints, between_one_and, history_error, scan_time,
 };
 use super::decoding::DecodedPayload;
+use super::handler::routes;
 use super::retained_pages::retained_page;
 use super::scope::Scope;
 use super::state::Api;

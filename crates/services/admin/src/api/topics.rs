@@ -9,11 +9,11 @@ use sluice_mqtt::{check_topic_name, natural_order};
 use sluice_session::SubscriptionView;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::access::QueryParams;
 use super::browsing::TopicHints;
 use super::clients::subscription_times;
+use super::handler::routes;
 use super::scope::Scope;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

@@ -14,7 +14,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::body::{rewrite, verdict};
 use super::lookups::Lookups;
@@ -23,6 +22,7 @@ use super::question;
 use super::sentences::{self, messages};
 use crate::api::access::QueryParams;
 use crate::api::browsing::excluded_topics;
+use crate::api::handler::routes;
 use crate::api::scope::Scope;
 use crate::api::state::Api;
 use crate::http::error::{ApiError, ErrorBody};

@@ -18,11 +18,11 @@ use sluice_storage::{HistoryError, PastMessage, SourceId};
 use tokio::sync::Semaphore;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use self::body::ExplanationBody;
 use self::lookups::Lookups;
 use super::access::{HistoryViewer, QueryParams, Scoped};
+use super::handler::routes;
 use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -8,9 +8,9 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::api::access::{Administrator, QueryParams, Viewer};
+use crate::api::handler::routes;
 use crate::api::nodes::set_draining;
 use crate::api::state::Api;
 use crate::http::error::ApiError;

@@ -12,10 +12,10 @@ use sluice_server::integrations::{Integration, StatusView, public_reason};
 use sluice_telemetry::problems::ProblemKind;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::api::access::{QueryParams, Viewer};
 use crate::api::filters::TimeRange;
+use crate::api::handler::routes;
 use crate::api::page::{PageData, PageParams, Pager, SortKey};
 use crate::api::state::{Api, blocking};
 use crate::http::error::{ApiError, ErrorBody};

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use sluice_security::CredentialValue;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::api::access::Viewer;
+use crate::api::handler::routes;
 use crate::api::page::PageData;
 use crate::api::state::{Api, blocking};
 use crate::http::error::ApiError;

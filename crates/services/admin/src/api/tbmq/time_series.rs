@@ -12,9 +12,9 @@ use sluice_settings::items;
 use sluice_telemetry::{clock, metrics};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::api::access::{QueryParams, Viewer};
+use crate::api::handler::routes;
 use crate::api::state::{Api, blocking};
 use crate::http::error::ApiError;
 
