@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sluice_accounts::FirstAdministrator;
 use sluice_security::Anonymous;
+use sluice_storage::cluster::Members;
 use sluice_storage::{HistoryChoice, Peers};
 use sluice_telemetry::LogFormat;
 
@@ -22,11 +23,10 @@ pub(super) async fn prepare(
     config: &Config,
     peers: Option<&Peers>,
 ) -> Result<(), BoxError> {
-    // In a cluster, only one node creates the first account: the table writer, which copies the
-    // tables to their Kafka topics. The others wait. If every node of a new cluster created the
-    // account, each would print a password, and only the last one would be valid.
+    // In a cluster, only one node creates the first account, and the others wait. Otherwise, each
+    // would print a password, and only the last one would be valid.
     while !node.accounts().has_administrator()
-        && peers.is_some_and(|peers| !peers.is_table_writer())
+        && peers.is_some_and(|peers| oldest(&peers.members()) != Some(&**peers.node()))
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -44,6 +44,11 @@ pub(super) async fn prepare(
     node.security().prepare().await?;
     log_anonymous_access(config, node.security().providers.enabled().can_authenticate());
     Ok(())
+}
+
+/// The live node that joined first. No later node can take this role while it creates the account.
+fn oldest(members: &Members) -> Option<&str> {
+    members.alive().min_by_key(|(_, member)| member.joined).map(|(name, _)| name)
 }
 
 /// A listener can have its own `allow_anonymous` setting. The others use the default,
@@ -129,4 +134,20 @@ fn print_password_as_json(administrator: &FirstAdministrator) {
             "created the initial admin account; this password is shown only once"
         );
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::{LogOffset, RunId};
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_joins_does_not_create_a_second_administrator() {
+        let mut members = Members::default();
+        for (position, name) in (1..).zip(["b", "a", "c"]) {
+            members.join(LogOffset::new(position), name, RunId::new(position));
+            assert_eq!(oldest(&members), Some("b"));
+        }
+    }
 }
