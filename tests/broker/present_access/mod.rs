@@ -23,6 +23,10 @@ fn delete(operator: &Operator, id: &str) {
     operator.delete(&format!("{CREDENTIALS}/{id}")).ok();
 }
 
+fn warns_of_deleted_password(access_check: &Value) -> bool {
+    access_check["explanation"].as_str().unwrap().contains("password of a deleted credential")
+}
+
 fn reload(operator: &Operator) {
     operator.post("/api/reload", &json!({})).ok();
 }

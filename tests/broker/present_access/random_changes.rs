@@ -17,7 +17,7 @@ use sluice_harness::support::{
 use sluice_harness::tokens::{self, NEXT_SECRET, PROVIDER, SECRET};
 
 use super::certificates::{credential, open, with_tls};
-use super::{CredentialsFile, allow, reload};
+use super::{CredentialsFile, allow, reload, warns_of_deleted_password};
 use crate::access_mistakes::CREDENTIALS;
 
 const TOPICS: [&str; 3] = ["plant/a", "plant/b", "plant/d1"];
@@ -31,7 +31,7 @@ struct Device {
     user: Option<&'static str>,
     connect: Connect,
     certificate: Option<Certificate>,
-    /// It has the password of every credential that fits it, as Test access assumes.
+    /// It has the password of every credential that fits it, or once did.
     is_testable: bool,
 }
 
@@ -236,7 +236,8 @@ impl Twin {
             TOPICS.map(|it| ("PUBLISH", it)).into_iter().chain(FILTERS.map(|it| ("SUBSCRIBE", it)));
         let ask = |(operation, topic)| {
             let query = json!({ "clientId": device.id, "username": device.user, "operation": operation, "topic": topic });
-            self.operator.post("/api/access-check", &query).ok()["allowed"] == true
+            let answer = self.operator.post("/api/access-check", &query).ok();
+            answer["allowed"] == true && !warns_of_deleted_password(&answer)
         };
         questions.map(ask).collect()
     }

@@ -119,7 +119,10 @@ fn a_password_is_replaced_without_a_gap() {
     assert_eq!(meter.publish("meters/1", "m", 1), 0);
     assert_eq!(answer(&broker, &as_user("meter")), 0);
     let query = json!({ "clientId": "meter", "username": "meter", "operation": "PUBLISH", "topic": "meters/1" });
-    assert_eq!(operator.post("/api/access-check", &query).ok()["allowed"], true);
+    let test = || operator.post("/api/access-check", &query).ok();
+    assert!(test()["allowed"] == true && super::warns_of_deleted_password(&test()), "{}", test());
+    operator.delete("/api/deleted-credentials?all=true").ok();
+    assert!(test()["allowed"] == true && !super::warns_of_deleted_password(&test()), "{}", test());
 }
 
 #[test]

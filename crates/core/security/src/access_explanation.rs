@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved, sparkplug};
 use sluice_telemetry::{ListenerId, ListenerKind};
@@ -69,6 +70,8 @@ pub struct AccessDecision {
     pub block: Option<String>,
     /// The client's identity, if a session of another one can keep the client from connecting.
     pub session_owner: Option<String>,
+    /// The client is refused if its password is also that of a deleted credential.
+    pub passes_deleted_password: bool,
 }
 
 /// Answers an [`AccessQuery`].
@@ -183,9 +186,10 @@ impl AccessExplainer {
         // On a listener with a realm, a prefix of the user name names no tenant.
         let named =
             tenant.filter(|_| access.tenant_sources.expect_a_tenant() || access.realm.is_empty());
+        let record = Assumption { query, passes_deleted_password: AtomicBool::new(false) };
         let decide_with = |password, scram: Option<ScramLogin>| {
             let attempt = ConnectAttempt { client_id, username, password, peer, tenant: named };
-            let verdict = self.judge.decide_by(&attempt, scram.as_ref(), query)?;
+            let verdict = self.judge.decide_by(&attempt, scram.as_ref(), &record)?;
             let is_same_client = verdict.tenant() == tenant;
             is_same_client.then_some(verdict).ok_or_else(|| AuthError::denied(NO_CREDENTIAL))
         };
@@ -198,7 +202,10 @@ impl AccessExplainer {
                 .ok_or(error)
         });
         match decided {
-            Ok(verdict) => self.explain_verdict(&verdict, access, query),
+            Ok(verdict) => Ok(AccessDecision {
+                passes_deleted_password: record.passes_deleted_password.into_inner(),
+                ..self.explain_verdict(&verdict, access, query)?
+            }),
             Err(error) => self.explain_refusal(error, access, query),
         }
     }
@@ -261,17 +268,24 @@ impl AccessQuery<'_> {
     }
 }
 
-impl Record for AccessQuery<'_> {
+/// A query has no password. Its client is taken to have those of present credentials, and no others.
+struct Assumption<'a> {
+    query: &'a AccessQuery<'a>,
+    passes_deleted_password: AtomicBool,
+}
+
+impl Record for Assumption<'_> {
     fn has_password_of(&self, _: &Credential) -> bool {
         true
     }
 
     fn has_former_password(&self, _: &Credential) -> bool {
+        self.passes_deleted_password.store(true, Ordering::Relaxed);
         false
     }
 
     fn answer_of(&self, provider: &str, _: Check, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
-        let answer = self.database_answer().filter(|_| provider == database::NAME);
+        let answer = self.query.database_answer().filter(|_| provider == database::NAME);
         match answer.map(|answer| &answer.verdict) {
             Some(Verdict::Accepted(_)) => {
                 let identity = Identity {

@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | a connection | [`Evidence`](evidence::Evidence) | after each change that may concern it |
 //! | a Will or a delayed message | `Sender` | when it is due |
-//! | an administrator's question | `AccessQuery` | on request |
+//! | an administrator's question | `Assumption` | on request |
 
 mod anonymous;
 mod deleted;

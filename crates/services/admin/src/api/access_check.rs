@@ -151,6 +151,10 @@ async fn check(
         let explanation = "The client cannot connect: its session belongs to another user.";
         answer = refused(answer, explanation.into());
     }
+    if answer.allowed && answer.passes_deleted_password {
+        answer.explanation += " But if the client sends the password of a deleted credential, it \
+            cannot connect until that record is cleared.";
+    }
     answer.explanation.insert_str(0, &preface);
     Ok(Json(answer.into()))
 }
