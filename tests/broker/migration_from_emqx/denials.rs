@@ -53,6 +53,34 @@ fn a_token_cannot_evade_a_denial_with_a_name_that_emqx_replaced() {
 }
 
 #[test]
+fn a_listener_stays_off_if_a_password_was_valid_only_with_its_users_certificate() {
+    let required = "ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}";
+    for (listener, needs_certificate) in [
+        (required, true),
+        ("proxy_protocol = true", true),
+        ("ssl_options.verify = verify_peer", false),
+    ] {
+        for (user_id, replaced) in [
+            ("username", "username"),
+            ("username", "clientid"),
+            ("clientid", "username"),
+            ("clientid", "clientid"),
+        ] {
+            let config = format!(
+                "authentication = [{{mechanism = password_based, backend = built_in_database
+                   user_id_type = {user_id}}}]
+                 mqtt.peer_cert_as_{replaced} = cn, listeners.ssl.default {{ {listener} }}"
+            );
+            let report = dry_run(&config, &[("emqx_banned", &table([]))]);
+            let is_off = needs_certificate && user_id == replaced;
+            assert_eq!(report.contains("listener.ssl.enabled: false"), is_off, "{report}");
+            let reason = format!("cannot apply mqtt.peer_cert_as_{replaced}");
+            assert_eq!(stops(&report).contains(&reason), is_off, "{report}");
+        }
+    }
+}
+
+#[test]
 fn a_ban_that_would_end_stops_the_import() {
     let address = tuple([10, 0, 0, 0].map(number));
     let network = tuple([atom("peerhost_net"), tuple([address.clone(), address, number(8)])]);

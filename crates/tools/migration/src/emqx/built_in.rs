@@ -10,13 +10,16 @@ pub(super) fn enabled_authenticators(archive: &Archive) -> impl Iterator<Item = 
     entries(&archive.config["authentication"]).iter().filter(|config| is_enabled(config))
 }
 
-pub(super) fn is_built_in(config: &Value) -> bool {
-    config["backend"] == "built_in_database" && config["mechanism"] == "password_based"
+pub(super) fn authenticator(config: &Value) -> Option<&Value> {
+    entries(&config["authentication"]).iter().find(|it| {
+        is_enabled(it)
+            && it["backend"] == "built_in_database"
+            && it["mechanism"] == "password_based"
+    })
 }
 
 /// Whether the built-in database identifies its users by client ID instead of by user name.
 pub(super) fn are_client_ids(archive: &Archive) -> bool {
-    let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
-    authenticator.is_some_and(|config| config["user_id_type"] == "clientid")
-        && !NameOverrides::read(&archive.config).client_id_is_username
+    let names = NameOverrides::read(&archive.config);
+    authenticator(&archive.config).is_some_and(|it| names.users_are_client_ids(it))
 }

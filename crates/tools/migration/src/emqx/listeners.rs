@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
+use super::built_in;
 use super::names::NameOverrides;
 use super::values::{entries, fields, is_enabled, is_set, local_file, number, text};
 use crate::own_limits::{CONNECTIONS, PACKET_BYTES, nearest};
@@ -145,7 +146,7 @@ impl<'a> Listener<'a> {
     }
 
     /// The settings that restrict its clients, and that Sluice cannot apply.
-    pub(super) fn restrictions(&self) -> Vec<&'static str> {
+    pub(super) fn restrictions(&self) -> Vec<String> {
         let (config, tls) = (self.config, &self.config["ssl_options"]);
         let restrictions = [
             ("access_rules", entries(&config["access_rules"]).iter().any(|it| it != "allow all")),
@@ -154,8 +155,19 @@ impl<'a> Listener<'a> {
             ("ssl_options.enable_crl_check", is_set(&tls["enable_crl_check"])),
             ("ssl_options.verify_peer_ext_key_usage", is_set(&tls["verify_peer_ext_key_usage"])),
         ];
-        let set = restrictions.into_iter().filter(|(_, is_set)| *is_set && is_enabled(config));
-        set.map(|(key, _)| key).collect()
+        let set = restrictions.into_iter().filter(|(_, is_set)| *is_set);
+        let own = set.map(|(key, _)| format!("{}.{key}", self.location));
+        own.chain(self.binds_users_to_certificates()).filter(|_| is_enabled(config)).collect()
+    }
+
+    /// The settings with which a built-in user needs its own certificate besides its password. Where
+    /// a certificate is optional, EMQX too lets a client without one choose its name.
+    fn binds_users_to_certificates(&self) -> Vec<String> {
+        let tls = &self.config["ssl_options"];
+        let needs_certificate = is_set(&self.config["proxy_protocol"])
+            || (tls["verify"] == "verify_peer" && tls["fail_if_no_peer_cert"] == "true");
+        let users = built_in::authenticator(self.root).filter(|_| needs_certificate);
+        users.map(|it| NameOverrides::read(self.root).of_users(it)).unwrap_or_default()
     }
 
     pub(super) fn mount_point(&self) -> Option<&str> {
@@ -224,10 +236,8 @@ impl<'a> Listener<'a> {
         }
         self.add_mount_point(import);
         let restrictions = self.restrictions();
-        let mut obstacles: Vec<String> = restrictions
-            .iter()
-            .map(|key| format!("Sluice cannot apply {location}.{key}"))
-            .collect();
+        let mut obstacles: Vec<String> =
+            restrictions.iter().map(|key| format!("Sluice cannot apply {key}")).collect();
         if matches!(self.transport, "ws" | "wss") {
             self.add_websocket(import);
         }

@@ -51,6 +51,18 @@ impl NameOverrides {
         }
     }
 
+    /// The settings that replace the name under which the built-in database finds a user.
+    pub(super) fn of_users(self, authenticator: &Value) -> Vec<String> {
+        match self.users_are_client_ids(authenticator) {
+            true => self.client_id_settings,
+            false => self.username_settings,
+        }
+    }
+
+    pub(super) fn users_are_client_ids(&self, authenticator: &Value) -> bool {
+        authenticator["user_id_type"] == "clientid" && !self.client_id_is_username
+    }
+
     /// The placeholders whose values EMQX replaces, but Sluice takes from CONNECT.
     pub(super) fn replaced(&self) -> Vec<&'static str> {
         [false, true].into_iter().filter_map(|by_id| self.forgeable_placeholder(by_id)).collect()

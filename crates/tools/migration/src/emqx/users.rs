@@ -8,7 +8,7 @@ use sluice_security::{
 };
 
 use super::archive::Archive;
-use super::built_in::{are_client_ids, enabled_authenticators, is_built_in};
+use super::built_in::{are_client_ids, authenticator, enabled_authenticators};
 use super::names::NameOverrides;
 use super::precondition;
 use super::rules::Rules;
@@ -35,8 +35,7 @@ pub(super) fn allows_anonymous(archive: &Archive) -> bool {
 /// Adds a credential for each user that Sluice can authenticate, and notes for the others.
 pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     let rows = archive.rows(USERS_TABLE);
-    let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
-    let Some(authenticator) = authenticator else {
+    let Some(authenticator) = authenticator(&archive.config) else {
         if !rows.is_empty() {
             import.stops.push(format!(
                 "{} users: the export does not say how their passwords are hashed, because the \
