@@ -90,6 +90,23 @@ fn a_subscription_right_after_a_takeover_is_kept() {
     }
 }
 
+/// TKO-2: the broker reads a CONNECT only after its client has closed the connection.
+#[test]
+fn a_connect_that_was_given_up_takes_no_session() {
+    let broker = Broker::start();
+    let mut given_up = Client::open(&broker, Level::V5);
+    let mut client = Client::connect(&broker, &Connect::v5("x").persistent());
+    client.subscribe("t", 1);
+    let refused = broker.metric("connectionRefused_total");
+    broker.pause();
+    given_up.send(&Connect::v5("x").bytes());
+    drop(given_up);
+    broker.resume();
+    broker.eventually("it is refused", |broker| broker.metric("connectionRefused_total") > refused);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "kept", 1);
+    assert_eq!(client.recv_and_ack().payload(), "kept");
+}
+
 /// DISCONNECT that ends the session.
 fn disconnect_with_expiry_0() -> Vec<u8> {
     wire::frame(0xE0, &wire::concat(&[&[0, 5], &prop::session_expiry(0)]))

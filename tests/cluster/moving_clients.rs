@@ -94,6 +94,23 @@ fn connect_briefly(node: &Broker, random: &mut Random) {
     if random.below(2) == 0 { client.reset() } else { drop(client) }
 }
 
+/// TKO-2: a client gets no answer from a frozen node, and connects to another one.
+#[test]
+fn a_connect_that_was_given_up_does_not_end_the_session_on_another_node() {
+    let nodes = nodes(2, &[]);
+    let mut given_up = Client::open(&nodes[0], Level::V5);
+    let refused = nodes[0].metric("connectionRefused_total");
+    nodes[0].pause();
+    given_up.send(&Connect::v5("x").bytes());
+    drop(given_up);
+    let mut device = Client::connect(&nodes[1], &Connect::v5("x").persistent());
+    nodes[0].resume();
+    nodes[0].eventually("it is refused", |node| node.metric("connectionRefused_total") > refused);
+    device.subscribe("t", 1);
+    client(&nodes[0], "publisher").publish("t", "kept", 1);
+    assert_eq!(device.recv_and_ack().payload(), "kept");
+}
+
 /// SES-1, SES-2, SES-7, SES-10, SES-11, SES-12: whichever node a client connects to, Session
 /// Present has the same value as it would on a single node.
 #[test]

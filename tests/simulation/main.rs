@@ -33,6 +33,7 @@ mod history;
 mod host;
 mod hostile_tenant;
 mod late_command;
+mod late_connect;
 mod one_shot_clients;
 mod power;
 mod publisher;

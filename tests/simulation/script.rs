@@ -18,16 +18,26 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) async fn connect(host: &Host, connect: &Connect) -> Self {
-        let (stream, _) = host.connect(ListenerKind::Tcp, 1 << 16).await;
-        let mut client = Self { stream, unread: Vec::new() };
-        client.send(&connect.bytes()).await;
+        let mut client = Self::begin(host, connect).await;
         let packet = client.recv().await;
         assert_matches!(packet, Packet::Connack { code: 0, .. });
         client
     }
 
+    /// Does not wait for CONNACK.
+    pub(crate) async fn begin(host: &Host, connect: &Connect) -> Self {
+        let (stream, _) = host.connect(ListenerKind::Tcp, 1 << 16).await;
+        let mut client = Self { stream, unread: Vec::new() };
+        client.send(&connect.bytes()).await;
+        client
+    }
+
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).await.expect("the connection is open");
+        assert!(self.try_send(bytes).await, "the connection is closed");
+    }
+
+    pub(crate) async fn try_send(&mut self, bytes: &[u8]) -> bool {
+        self.stream.write_all(bytes).await.is_ok()
     }
 
     pub(crate) async fn recv(&mut self) -> Packet {

@@ -77,8 +77,16 @@ impl ClaimStore for ClusterClaims {
         claim.with_client(details).stamped(denied)
     }
 
-    fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimInProgress<'a>> {
-        Some(self.directory.begin_claim(client_id))
+    fn owner_arrived_by(&self, client_id: &ClientId) -> Option<Instant> {
+        self.directory.arrived_by(client_id)
+    }
+
+    fn begin_claim<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        arrived: Instant,
+    ) -> Option<ClaimInProgress<'a>> {
+        Some(self.directory.begin_claim(client_id, arrived))
     }
 
     fn wait_for_other_node<'a>(

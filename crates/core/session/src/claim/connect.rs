@@ -19,6 +19,7 @@ use sluice_tenants::Quota;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admission::{Admission, Permit, TARGET};
+use super::attempt::Attempt;
 use super::eviction::Eviction;
 use super::order::ClaimOrder;
 use super::protocol::{Claims, StoredClaim};
@@ -66,7 +67,21 @@ pub(crate) enum ConnectError {
     Quota(Quota),
     /// The CONNECT did not get its turn.
     Busy,
+    /// See [`ClaimError::Overtaken`].
+    Overtaken,
     Other(ReasonCode),
+}
+
+impl From<ClaimError> for ConnectError {
+    /// An exceeded limit is counted in the metrics.
+    fn from(error: ClaimError) -> Self {
+        match error {
+            ClaimError::Unavailable => Self::Other(ReasonCode::ServerUnavailable),
+            ClaimError::AnotherUser => Self::Other(ReasonCode::NotAuthorized),
+            ClaimError::Overtaken => Self::Overtaken,
+            ClaimError::Limit(limit) => Self::Other(limit.reject()),
+        }
+    }
 }
 
 /// Turns a validated CONNECT into a connection that owns its session.
@@ -177,6 +192,7 @@ impl Connector {
         request: ConnectRequest,
         connack: Connack,
         Turn { permit, waited }: Turn,
+        attempt: Attempt<'_>,
     ) -> Result<Arc<Conn>, ConnectError> {
         let client_id = request.client_id.clone();
         let deadlines = Deadlines::from_now(&self.config).after_waiting(waited);
@@ -187,15 +203,17 @@ impl Connector {
             Ok(Some(_guard)) => {
                 let admitted = self.registry.quotas().admit_client(&client_id);
                 let _reserved = admitted.map_err(ConnectError::Quota)?;
-                self.claim_exclusively(request, connack, deadlines).await
+                self.claim_exclusively(request, connack, attempt, deadlines).await
             }
-            Err(_) => Err(ReasonCode::ServerUnavailable),
+            Err(_) => Err(ConnectError::Other(ReasonCode::ServerUnavailable)),
         };
         // The readiness check fails if several clients in a row are rejected with Server
         // unavailable.
         match &claimed {
             Ok(_) => self.rejections.reset(),
-            Err(ReasonCode::ServerUnavailable) => self.rejections.record(&client_id),
+            Err(ConnectError::Other(ReasonCode::ServerUnavailable)) => {
+                self.rejections.record(&client_id)
+            }
             Err(_) => {}
         }
         match (&claimed, permit) {
@@ -206,10 +224,12 @@ impl Connector {
                     permit.finish();
                 });
             }
-            (Ok(_) | Err(ReasonCode::ServerUnavailable), Some(permit)) => permit.finish(),
+            (Ok(_) | Err(ConnectError::Other(ReasonCode::ServerUnavailable)), Some(permit)) => {
+                permit.finish();
+            }
             _ => {}
         }
-        claimed.map_err(ConnectError::Other)
+        claimed
     }
 
     /// Claims the session while no other claim of the client runs on this node. The steps have the
@@ -218,11 +238,13 @@ impl Connector {
         &self,
         request: ConnectRequest,
         connack: Connack,
+        attempt: Attempt<'_>,
         deadlines: Deadlines,
-    ) -> Result<Arc<Conn>, ReasonCode> {
+    ) -> Result<Arc<Conn>, ConnectError> {
         // Step 8: lock the session, and check the limits on the number of sessions.
-        let mut locked = self.lock(&request, deadlines).await?;
-        let permits = self.session_limits.acquire(&request, locked.session().as_ref())?;
+        let mut locked = self.lock(&request, deadlines).await.map_err(ConnectError::Other)?;
+        let permits = self.session_limits.acquire(&request, locked.session().as_ref());
+        let permits = permits.map_err(ConnectError::Other)?;
 
         // Step 9: store the claim. If this succeeds, the older connection can no longer append.
         let mut claim = request.claim(&self.node.0);
@@ -241,9 +263,8 @@ impl Connector {
         }
         let claim = self
             .claims
-            .claim_session(&request.client_id, &mut locked, claim, deadlines)
-            .await
-            .map_err(ClaimError::reject)?;
+            .claim_session(&request.client_id, &mut locked, claim, attempt, deadlines)
+            .await?;
 
         // Step 10: give the session to the new connection, and close the older one.
         let owner = self.take_over(&mut locked, &request, claim, permits, connected_ms);

@@ -1,6 +1,7 @@
 //! Makes this node, and one of its connections, the owner of a session (docs/decisions/018). A
 //! *claim* is the table row that a new connection stores for this purpose.
 //!
+//! * `attempt`: whether a CONNECT may have been given up for a later one
 //! * `store`: the steps that depend on the engine; `single_node` and `cluster` implement them
 //! * `protocol`: runs these steps, for clients and integrations
 //! * `admission`: limits the CONNECTs in progress
@@ -11,6 +12,7 @@
 //! * `ownership`: in a cluster, follows the claims and failures of other nodes
 
 pub(crate) mod admission;
+pub(crate) mod attempt;
 pub(crate) mod cluster;
 pub(crate) mod connect;
 mod eviction;

@@ -11,6 +11,7 @@ use sluice_storage::Epoch;
 use sluice_telemetry::clock;
 use tokio::time::{Instant, timeout_at};
 
+use super::attempt::Attempt;
 use super::store::{ClaimError, ClaimOutcome, ClaimStore};
 use crate::config::Config;
 use crate::dependencies::Dependencies;
@@ -81,8 +82,10 @@ impl Claims {
         client_id: &ClientId,
         locked: &mut Locked<'_>,
         claim: Claim,
+        mut attempt: Attempt<'_>,
         deadlines: Deadlines,
     ) -> Result<StoredClaim, ClaimError> {
+        self.check_not_overtaken(client_id, locked, &mut attempt)?;
         let identity = claim.owner().cloned();
         let has_connection = claim.has_connection();
 
@@ -93,7 +96,7 @@ impl Claims {
         }
 
         // Store the claim. If that fails, the older connection may continue.
-        let result = match self.store_claim(client_id, locked, claim, deadlines).await {
+        let result = match self.store_claim(client_id, locked, claim, attempt, deadlines).await {
             Ok(result) => result,
             Err(error) => {
                 if let Some(old) = locked.session() {
@@ -127,26 +130,45 @@ impl Claims {
         Ok(self.take_previous(client_id, locked, result))
     }
 
+    fn check_not_overtaken(
+        &self,
+        client_id: &ClientId,
+        locked: &mut Locked<'_>,
+        attempt: &mut Attempt<'_>,
+    ) -> Result<(), ClaimError> {
+        let owner_arrived_by = self.store.owner_arrived_by(client_id);
+        let has_session = owner_arrived_by.is_some() || locked.session().is_some();
+        // A node that is further behind than this refuses a client that has just changed nodes.
+        let patience = self.config.claim_timeout / 2;
+        if has_session && attempt.may_be_overtaken(owner_arrived_by, patience) {
+            return Err(ClaimError::Overtaken);
+        }
+        Ok(())
+    }
+
     /// Stores the claim, and returns its result.
     ///
     /// In a cluster, a claim has no effect if the log contains an earlier claim that this node did
-    /// not know of. This function then retries, but only until the deadline, so that the claim of a
-    /// refused CONNECT never displaces a newer connection.
+    /// not know of. This function then retries, until the deadline or until the attempt may have
+    /// been overtaken.
     async fn store_claim(
         &self,
         client_id: &ClientId,
         locked: &mut Locked<'_>,
         mut claim: Claim,
+        mut attempt: Attempt<'_>,
         deadlines: Deadlines,
     ) -> Result<ClaimResult, ClaimError> {
         let deadline = deadlines.claim;
-        let _claiming = self.store.begin_claim(client_id);
+        let _claiming = self.store.begin_claim(client_id, attempt.arrived);
         loop {
             self.store.wait_for_other_node(client_id, &claim, deadlines).await;
             let current = self.store.current_row(client_id, locked.session().as_ref());
             if Instant::now() >= deadline {
                 return Err(ClaimError::Unavailable);
             }
+            // This must follow the read of the row: the claim has no effect on a later one.
+            self.check_not_overtaken(client_id, locked, &mut attempt)?;
 
             // If the claim does not resume the session, the session's unacknowledged messages must
             // go back to their shared groups first, because a crash after the claim would lose
@@ -204,7 +226,9 @@ impl Claims {
     ) -> Result<(), ClaimError> {
         let claim = self.store.prepare_claim(claim, locked.session().as_ref(), None);
         let deadlines = Deadlines::from_now(&self.config);
-        let claimed = self.claim_session(client_id, locked, claim, deadlines).await?;
+        let mut never = || false;
+        let attempt = Attempt { arrived: Instant::now(), is_abandoned: &mut never };
+        let claimed = self.claim_session(client_id, locked, claim, attempt, deadlines).await?;
         let snapshot = SessionSnapshot {
             incarnation: claimed.row.incarnation,
             persistent: true,

@@ -92,7 +92,11 @@ impl ClaimStore for SingleNodeClaims {
         claim
     }
 
-    fn begin_claim<'a>(&'a self, _: &'a ClientId) -> Option<ClaimInProgress<'a>> {
+    fn owner_arrived_by(&self, _: &ClientId) -> Option<Instant> {
+        None
+    }
+
+    fn begin_claim<'a>(&'a self, _: &'a ClientId, _: Instant) -> Option<ClaimInProgress<'a>> {
         None
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use sluice_delivery::SessionSnapshot;
-use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_mqtt::ClientId;
 use sluice_storage::{AppendOutcome, Epoch, PendingAppend};
 use sluice_telemetry::fail_point;
 use tokio::time::error::Elapsed;
@@ -27,18 +27,9 @@ pub(crate) enum ClaimError {
     Unavailable,
     /// The session belongs to another identity.
     AnotherUser,
+    /// The session may belong to a later attempt of the client.
+    Overtaken,
     Limit(SessionLimit),
-}
-
-impl ClaimError {
-    /// Returns the reason code for CONNACK. An exceeded limit is counted in the metrics.
-    pub(crate) fn reject(self) -> ReasonCode {
-        match self {
-            Self::Unavailable => ReasonCode::ServerUnavailable,
-            Self::AnotherUser => ReasonCode::NotAuthorized,
-            Self::Limit(limit) => limit.reject(),
-        }
-    }
 }
 
 impl From<Elapsed> for ClaimError {
@@ -66,8 +57,15 @@ pub(crate) trait ClaimStore: Send + Sync {
         request: Option<&ConnectRequest>,
     ) -> Claim;
 
+    /// See `Directory::arrived_by`.
+    fn owner_arrived_by(&self, client_id: &ClientId) -> Option<Instant>;
+
     /// See `Directory::begin_claim`.
-    fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> Option<ClaimInProgress<'a>>;
+    fn begin_claim<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        arrived: Instant,
+    ) -> Option<ClaimInProgress<'a>>;
 
     /// Waits for the node to which the client still appears to be connected. The client may have
     /// just sent it a DISCONNECT, which determines what happens to the Will and the session

@@ -116,7 +116,7 @@ where
         let (grant, evidence) = security.admission.admit(attempt).await?;
         // A client that has given up may have reconnected already. This attempt would take over its
         // session, and then publish the Will.
-        if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
+        if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned() {
             let attempt =
                 ConnectAttempt { tenant: mount_of(grant.as_deref()).tenant_name(), ..*attempt };
             return Err(security.admission.record_abandoned(&attempt).into());

@@ -24,6 +24,7 @@ use super::authentication::{Authenticated, Refusal, authenticate, peer_identity}
 use super::handshake_stream::{HALF_CLOSE_GRACE, HandshakeStream, NoPacket};
 use super::large_packets::reason_string;
 use super::will::WillChecks;
+use crate::claim::attempt::Attempt;
 use crate::claim::connect::{ConnectError, Connector};
 use crate::client::conn::{Conn, mount_of};
 use crate::client::incoming::{Evicted, IncomingConnection, PeerInfo};
@@ -91,8 +92,8 @@ impl Handshakes {
         incoming: IncomingConnection,
     ) -> Option<(Arc<Conn>, TaskTrackerToken)>
     where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
+        R: AsyncRead + Unpin + Send,
+        W: AsyncWrite + Unpin + Send,
     {
         let IncomingConnection { peer, connect_by, mut evicted, .. } = incoming;
         stream.tap = self.traces.is_active().then(|| self.traces.tap(&peer, None));
@@ -179,9 +180,11 @@ impl Handshakes {
         evicted: Evicted,
     ) -> Result<(Arc<Conn>, TaskTrackerToken), Refusal>
     where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
+        R: AsyncRead + Unpin + Send,
+        W: AsyncWrite + Unpin + Send,
     {
+        let arrived = Instant::now();
+
         // Step 5: check the limits of this node. From here on, a shutdown waits for this
         // connection.
         let tracker_token = self.drain.token();
@@ -211,7 +214,7 @@ impl Handshakes {
                 return Err(in_mount(Refusal::without_topic_service()));
             }
             // A client that has given up may have reconnected, and must not lose its session.
-            if asked_at.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
+            if asked_at.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned() {
                 let cause = "the client gave up waiting for the topic service";
                 return Err(in_mount(Refusal::because(ReasonCode::ServerBusy, cause)));
             }
@@ -229,7 +232,9 @@ impl Handshakes {
         let turn = turn.map_err(explain_failed_claim).map_err(in_mount)?;
         // The node may have begun to stop meanwhile.
         self.check_limits(&connect).map_err(in_mount)?;
-        let claimed = self.connector.claim(request, connack, turn).await;
+        let mut is_abandoned = || stream.is_abandoned();
+        let claiming = Attempt { arrived, is_abandoned: &mut is_abandoned };
+        let claimed = self.connector.claim(request, connack, turn, claiming).await;
         if let Err(ConnectError::Other(ReasonCode::NotAuthorized)) = &claimed {
             let attempt = ConnectAttempt { tenant: mount.tenant_name(), ..attempt };
             self.security.admission.record_session_owner_mismatch(&attempt);
@@ -359,6 +364,11 @@ fn explain_failed_claim(error: ConnectError) -> Refusal {
         ConnectError::Other(reason) => reason,
         ConnectError::Busy => {
             return Refusal { is_unrecorded: true, ..ReasonCode::ServerBusy.into() };
+        }
+        ConnectError::Overtaken => {
+            let cause = "the client has given up, or may have connected again";
+            let refusal = Refusal::because(ReasonCode::ServerUnavailable, cause);
+            return Refusal { is_unrecorded: true, ..refusal };
         }
         ConnectError::Quota(quota) => {
             return Refusal::because(ReasonCode::QuotaExceeded, &quota.to_string());

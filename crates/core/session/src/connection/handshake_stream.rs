@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use sluice_delivery::OutputTap;
 use sluice_mqtt::ProtocolVersion;
 use sluice_mqtt::codec::{self, DecodeError, Peer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use crate::client::read_buffer::ReadBuffer;
@@ -21,7 +23,8 @@ const CONNECT_BYTES: u32 = 128 << 10;
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
-/// within this time. If it would have to wait for its turn, that CONNACK is a refusal.
+/// within this time. That CONNACK is a refusal if the client has a session, or would have to wait
+/// for its turn.
 pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// After the last packet, at most this many bytes are read and discarded before the socket is
@@ -74,8 +77,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     }
 
     /// Whether the client has closed the connection without having sent anything after CONNECT.
-    pub(super) async fn is_abandoned(&mut self) -> bool {
-        timeout(Duration::ZERO, self.abandoned()).await.is_ok()
+    pub(super) fn is_abandoned(&mut self) -> bool {
+        unconstrained(self.abandoned()).now_or_never().is_some()
     }
 
     /// Waits until [`Self::is_abandoned`]. Cancel safe: yes.

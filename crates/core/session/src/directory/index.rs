@@ -36,6 +36,8 @@ struct IndexEntry {
     client_id: ClientId,
     row: Bytes,
     epoch: Epoch,
+    /// See `Directory::arrived_by`.
+    arrived_by: Instant,
     application: bool,
     /// `false` if the session exceeds a limit and is about to be removed.
     is_counted: bool,
@@ -112,6 +114,10 @@ impl SessionIndex {
         self.entry(client_id).map(|entry| entry.epoch)
     }
 
+    pub(super) fn arrived_by(&self, client_id: &ClientId) -> Option<Instant> {
+        self.entry(client_id).map(|entry| entry.arrived_by)
+    }
+
     pub(super) fn count(&mut self) -> u64 {
         self.count_survivors();
         self.sessions.current
@@ -149,6 +155,7 @@ impl SessionIndex {
         client_id: &ClientId,
         session: &SessionRow,
         row: Bytes,
+        arrived_by: Instant,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
         self.count_survivors();
         let (client_id, before) = &self.take_to_replace(client_id);
@@ -164,7 +171,7 @@ impl SessionIndex {
         } else {
             None
         };
-        self.put(client_id, session, row, exceeded_limit.is_none());
+        self.put(client_id, session, row, arrived_by, exceeded_limit.is_none());
         if exceeded_limit.is_some() {
             self.uncounted.push_back((Instant::now(), client_id.clone(), session.epoch));
         }
@@ -187,14 +194,17 @@ impl SessionIndex {
     /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
     /// since the session was created.
     pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
-        let (client_id, _) = self.take_to_replace(client_id);
-        self.put(&client_id, session, row, true);
+        let (client_id, before) = self.take_to_replace(client_id);
+        let arrived_by = before.map_or_else(Instant::now, |before| before.arrived_by);
+        self.put(&client_id, session, row, arrived_by, true);
     }
 
     /// Applies an update to a session's row that is not a new claim.
     pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes) {
         let (client_id, before) = &self.take_to_replace(client_id);
-        self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
+        let arrived_by = before.as_ref().map_or_else(Instant::now, |before| before.arrived_by);
+        let is_counted = before.as_ref().is_none_or(|before| before.is_counted);
+        self.put(client_id, session, row, arrived_by, is_counted);
         if let Some(before) = before.as_ref().filter(|before| before.is_ending) {
             self.set_ending(client_id, before.epoch);
         }
@@ -236,14 +246,29 @@ impl SessionIndex {
         Some(*entry)
     }
 
-    fn put(&mut self, client_id: &ClientId, session: &SessionRow, row: Bytes, is_counted: bool) {
+    fn put(
+        &mut self,
+        client_id: &ClientId,
+        session: &SessionRow,
+        row: Bytes,
+        arrived_by: Instant,
+        is_counted: bool,
+    ) {
         let epoch = session.epoch;
         let application = session.is_application();
         let counted = u64::from(is_counted);
         self.sessions.current += counted;
         self.applications.current += if application { counted } else { 0 };
         let client_id = client_id.clone();
-        let entry = IndexEntry { client_id, row, epoch, application, is_counted, is_ending: false };
+        let entry = IndexEntry {
+            client_id,
+            row,
+            epoch,
+            arrived_by,
+            application,
+            is_counted,
+            is_ending: false,
+        };
         self.bytes += entry.bytes();
         self.update_shares(&entry, Shares::add);
         self.entries.insert(ByClientId(Box::new(entry)));
@@ -272,7 +297,7 @@ mod tests {
 
     fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<SessionLimit> {
         let value = row.row(&id(name)).value.expect("not a tombstone");
-        index.claim(&id(name), &row, value).1
+        index.claim(&id(name), &row, value, Instant::now()).1
     }
 
     fn limited(sessions: u64, applications: u64) -> SessionIndex {
@@ -309,8 +334,8 @@ mod tests {
         );
         assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
         let session = row(6, false);
-        let found =
-            index.claim(&id("c"), &session, session.row(&id("c")).value.expect("not a tombstone"));
+        let value = session.row(&id("c")).value.expect("not a tombstone");
+        let found = index.claim(&id("c"), &session, value, Instant::now());
         assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
         assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
     }

@@ -16,6 +16,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::cluster::Members;
 use sluice_storage::{Epoch, MemberId, Peers, Position, Presence, Row, RunId};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use self::displaced::{DisplacedConnection, DisplacedConnections};
 use self::index::SessionIndex;
@@ -54,8 +55,8 @@ pub(crate) struct Directory {
     /// Results of this node's claims that their connections have not fetched yet: at most one for
     /// each client.
     claim_results: Mutex<HashMap<ClientId, ClaimResult, ahash::RandomState>>,
-    /// The clients whose sessions this node is claiming.
-    claiming: Mutex<BTreeSet<ClientId>>,
+    /// The clients whose sessions this node is claiming, and when their CONNECTs arrived.
+    claiming: Mutex<BTreeMap<ClientId, Instant>>,
     displaced: DisplacedConnections,
     pending_work: Mutex<PendingWork>,
     work_added: Notify,
@@ -120,7 +121,9 @@ impl Directory {
         row: &SessionRow,
         encoded: Bytes,
     ) -> (Option<SessionRow>, Option<SessionLimit>) {
-        self.index.lock().claim(client_id, row, encoded)
+        let claiming = self.claiming.lock().get(client_id).copied();
+        let arrived_by = claiming.filter(|_| self.is_own_claim(row)).unwrap_or_else(Instant::now);
+        self.index.lock().claim(client_id, row, encoded, arrived_by)
     }
 
     /// See [`SessionIndex::update`].
@@ -150,6 +153,12 @@ impl Directory {
     /// Returns the epoch of the session, as of the last log record read.
     pub(crate) fn epoch(&self, client_id: &ClientId) -> Option<Epoch> {
         self.index.lock().epoch(client_id)
+    }
+
+    /// The latest time at which the session's newest CONNECT can have arrived. For the claim of
+    /// another node, that is when this node read it, so the nodes' clocks do not matter.
+    pub(crate) fn arrived_by(&self, client_id: &ClientId) -> Option<Instant> {
+        self.index.lock().arrived_by(client_id)
     }
 
     /// Whether the session belongs to an identity other than `identity`.
@@ -235,15 +244,19 @@ impl Directory {
     /// Call this before a claim is stored. If the returned guard is dropped before the claim's
     /// result is taken, the claim is abandoned: `Claims::finish_abandoned` handles it, even if
     /// it is only stored afterwards.
-    pub(crate) fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> ClaimInProgress<'a> {
-        self.claiming.lock().insert(client_id.clone());
+    pub(crate) fn begin_claim<'a>(
+        &'a self,
+        client_id: &'a ClientId,
+        arrived: Instant,
+    ) -> ClaimInProgress<'a> {
+        self.claiming.lock().insert(client_id.clone(), arrived);
         ClaimInProgress { directory: self, client_id }
     }
 
     /// Records the result of one of this node's claims.
     pub(crate) fn add_claim_result(&self, client_id: &ClientId, result: ClaimResult) {
         self.claim_results.lock().insert(client_id.clone(), result);
-        if !self.claiming.lock().contains(client_id) {
+        if !self.claiming.lock().contains_key(client_id) {
             self.add_work(|work| work.abandoned_claims.insert(client_id.clone()));
         }
     }

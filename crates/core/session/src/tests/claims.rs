@@ -16,7 +16,7 @@ use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::time::Instant;
 
-use super::support::{Client, DISCONNECT};
+use super::support::{Client, DISCONNECT, PINGREQ};
 use crate::testing::{Node, config};
 use crate::{IncomingConnection, PeerInfo};
 
@@ -236,7 +236,9 @@ async fn a_panic_during_the_handshake_ends_the_session() {
     old.expect(PUBREC).await;
 
     panics.store(true, Ordering::Relaxed);
-    let read = std::io::Cursor::new([&[0x10, 14][..], &CLEAN_START[..]].concat());
+    // Without a further packet, the end of the stream would show that the client has given up.
+    let read =
+        std::io::Cursor::new([&[0x10, 14][..], &CLEAN_START[..], &[PINGREQ, 0][..]].concat());
     let peer = PeerInfo {
         listener: ListenerKind::Tcp.into(),
         address: None,
