@@ -46,6 +46,7 @@ mod script;
 mod shared_writer;
 mod shortages;
 mod spread_group;
+mod stalled_partitions;
 mod starting;
 mod subscriber;
 mod trace;

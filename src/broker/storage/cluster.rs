@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{Component, MeasuredStorage};
 use sluice_cluster::Cluster;
-use sluice_cluster_services::{Layout, Logs, Services};
+use sluice_cluster_services::{Layout, LogId, Logs, Services};
 use sluice_conversion::{Conversion, converted_logs};
 use sluice_events::history::{AuditStorage, EventLogs};
 use sluice_server::monitoring::{Archive, DropStore};
@@ -217,12 +217,26 @@ pub(crate) async fn inspect(config: &Config) -> Result<Vec<String>, Vec<String>>
     if problems.is_empty() { Ok(warning.into_iter().collect()) } else { Err(problems) }
 }
 
+/// The node stays ready, because a partition serves the clients of all nodes alike. A slow Kafka
+/// would otherwise take every node out of the load balancer.
+fn stalled_partitions(logs: &[LogId]) -> Option<Component> {
+    let problem = match logs {
+        [] => return None,
+        [log] => format!("the partition {log} has not resumed"),
+        [log, others @ ..] => {
+            format!("the partition {log} and {} more have not resumed", others.len())
+        }
+    };
+    Some(Component::degraded("partitions", problem))
+}
+
 impl Engine for ClusterStorage {
     fn services(&self, config: &Config) -> EngineServices {
         let Self { cluster, applications, redis, monitor, node_name, .. } = self;
         let services = monitor.health();
         let queues = cluster.queues().clone();
         let limited = cluster.queues().clone();
+        let control = cluster.control().clone();
         let redis_problem = redis.health();
         let node_reports = redis.node_reports(node_name);
         let events =
@@ -236,7 +250,9 @@ impl Engine for ClusterStorage {
                     None => Component::up("queues"),
                     Some(problem) => Component::degraded("queues", problem),
                 };
-                vec![queues, services()]
+                let mut components = vec![queues, services()];
+                components.extend(stalled_partitions(&control.stalled_partitions()));
+                components
             }),
             event_logs: EventLogs {
                 clients: events("clients", 1),

@@ -1,8 +1,9 @@
-//! The repair of a cluster that has got more partitions.
+//! Damage to a partition, and the repair of a cluster that has got more partitions.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use sluice_cluster_services::Layout;
 use sluice_harness::operator::Operator;
+use sluice_harness::problem_watcher::listed;
 use sluice_harness::programs::text;
 
 use super::stage::Stage;
@@ -12,6 +13,21 @@ use crate::redis_server::eventually;
 
 const GROWN: Layout = Layout { publish: 12, queue: 24 };
 const SETTING: &str = "TB_KAFKA_QUEUE_PARTITIONS";
+
+/// STO-7: the owner's replay of the queue log never gets past the record.
+#[test]
+#[ignore = "slow: use `tests/run cluster-long`"]
+fn a_node_with_a_stalled_partition_is_degraded_but_ready() {
+    let stage = Stage::new();
+    let node = stage.node("node");
+    stage.append_garbage(QUEUE, 1, &[]);
+    let operator = Operator::login(&node);
+    node.eventually("the problem is listed", |_| listed(&operator, "partition-stalled").is_some());
+    let (code, text) = node.get("/actuator/health");
+    let health: Value = serde_json::from_str(&text).unwrap();
+    assert!(code == 200 && health["components"]["partitions"]["status"] == "DEGRADED", "{text}");
+    assert!(text.contains("the partition queue-0 has not resumed"), "{text}");
+}
 
 #[test]
 #[ignore = "slow: use `tests/run cluster-long`"]

@@ -239,6 +239,11 @@ impl Control {
         failing.or_else(|| losses::describe(&self.run))
     }
 
+    /// The partitions of this node whose workers have long been trying to start.
+    pub fn stalled_partitions(&self) -> Vec<LogId> {
+        workers::stalled(&self.run)
+    }
+
     /// Reports that Kafka lacks queued messages of this payload log's partition. No run exits.
     pub fn report_damage(&self, log: LogId) {
         // This position lets at most one report per minute count.

@@ -60,6 +60,8 @@ pub(crate) struct Run {
     pub(crate) is_cut_off: AtomicBool,
     /// Why workers of this node cannot do their work.
     pub(crate) worker_problems: Mutex<BTreeMap<LogId, String>>,
+    /// The workers of this node that do not serve their logs yet, and since when they try.
+    pub(crate) starting_workers: Mutex<BTreeMap<LogId, Instant>>,
     /// The main runtime, which also serves the clients.
     pub(crate) runtime: Handle,
     /// `None` when the run has ended.
@@ -96,6 +98,7 @@ impl Run {
             unreachable: Mutex::default(),
             is_cut_off: AtomicBool::new(false),
             worker_problems: Mutex::default(),
+            starting_workers: Mutex::default(),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(Vec::new())),
             settings,

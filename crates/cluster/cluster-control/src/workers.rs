@@ -22,6 +22,8 @@ const MAX_RESTART_PAUSE: Duration = Duration::from_secs(1);
 const REPORTED_AFTER: Duration = Duration::from_mins(1);
 /// A worker that has run for this long has recovered. An append to Kafka fails sooner.
 const RECOVERED_AFTER: Duration = Duration::from_secs(40);
+/// A partition is stalled when its worker has been starting for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) type Work =
     Arc<dyn Fn(Assignment) -> BoxFuture<'static, Result<(), StorageError>> + Send + Sync>;
@@ -58,10 +60,27 @@ impl Assignment {
         };
     }
 
+    /// Unless [`Self::end_start`] follows soon, the health check shows the partition as stalled. A
+    /// start that fails counts towards the next one.
+    pub fn begin_start(&self) {
+        self.run.starting_workers.lock().entry(self.log).or_insert_with(Instant::now);
+    }
+
+    /// Call this when the worker serves its log.
+    pub fn end_start(&self) {
+        self.run.starting_workers.lock().remove(&self.log);
+    }
+
     /// Sets what the next heartbeats say about this log.
     pub fn report(&self, progress: Progress) {
         self.run.progress.lock().insert(self.log, progress);
     }
+}
+
+pub(crate) fn stalled(run: &Run) -> Vec<LogId> {
+    let starting = run.starting_workers.lock();
+    let stalled = starting.iter().filter(|(_, since)| since.elapsed() >= STALLED_AFTER);
+    stalled.map(|(log, _)| *log).collect()
 }
 
 /// Runs the worker of a log whenever it is placed on this node, until the node stops working.
@@ -88,6 +107,7 @@ pub(crate) async fn supervise(run: Arc<Run>, log: LogId, work: Work) {
             tracing::debug!(%log, "a worker did not stop in time");
         }
         assignment.set_problem(None);
+        assignment.end_start();
     }
 }
 

@@ -39,6 +39,7 @@ named_values! {
         TenantQuota = "tenant-quota",
         StorageFailing = "storage-failing",
         SessionsFailing = "sessions-failing",
+        PartitionStalled = "partition-stalled",
         DataDamaged = "data-damaged",
         DataRestored = "data-restored",
         ImportIncomplete = "import-incomplete",

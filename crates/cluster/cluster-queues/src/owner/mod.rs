@@ -67,6 +67,7 @@ pub(crate) async fn work(node: Arc<Owners>, assignment: Assignment) -> Result<()
         reserved = Reservation::acquire(&node, &assignment) => reserved?,
         () = assignment.stopped() => return Ok(()),
     };
+    assignment.begin_start();
     let checkpoint = node.requests.control().load_checkpoint(log).await?;
     let size = checkpoint.state.len() as u64;
     let forwarder = Forwarder::new(node.requests.clone(), Arc::clone(&node.topics), log.partition);
@@ -115,6 +116,7 @@ async fn serve(
     forwarder: &Forwarder,
 ) -> Result<(), StorageError> {
     owner.until(|core| !core.is_replaying).await;
+    assignment.end_start();
     let host = ForwarderHost { owner, seen_records: AtomicU64::new(0) };
     tokio::select! {
         biased;

@@ -34,6 +34,7 @@ const MAX_TURN: Duration = Duration::from_millis(250);
 /// Routes a log from its newest checkpoint, until the assignment ends or an append fails.
 pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), StorageError> {
     let (control, log) = (&node.control, assignment.log());
+    assignment.begin_start();
     // In this order, the checkpoint covers everything that Sluice had deleted from the log.
     let bounds = control.services().logs.bounds(log).await?;
     let checkpoint = control.load_checkpoint(log).await?;
@@ -56,6 +57,9 @@ pub(crate) async fn work(node: &Context, assignment: &Assignment) -> Result<(), 
         saved_at: Instant::now(),
         unsaved_bytes: 0,
     };
+    if task.reader.next_number() >= bounds.end {
+        assignment.end_start();
+    }
     // When the first stage ends, each of the others finishes its work, and ends too.
     let stages = try_join4(
         task.run(),
@@ -101,6 +105,7 @@ impl ReadingTask<'_> {
                 () = ready(()), if !self.unrouted.is_empty() => self.route().await?,
                 read = self.reader.next() => match read? {
                     Read::Records(records) => {
+                        self.assignment.end_start();
                         self.unrouted.extend(records);
                         self.route().await?;
                     }

@@ -31,12 +31,13 @@ const DEFAULT_PERIOD_S: u64 = 15 * 60;
 const MAX_PERIOD_S: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
 /// The kinds of problems that belong to a component of a node, and whether they can take it down.
-const COMPONENTS: [(ProblemKind, &str, bool); 8] = [
+const COMPONENTS: [(ProblemKind, &str, bool); 9] = [
     (ProblemKind::NodeDown, "node", true),
     (ProblemKind::StorageFailing, "storage", true),
     (ProblemKind::SessionsFailing, "sessions", true),
     (ProblemKind::DiskSpace, "disk", true),
     (ProblemKind::DataDamaged, "storage", false),
+    (ProblemKind::PartitionStalled, "partitions", false),
     (ProblemKind::RedisUnavailable, "queues", false),
     (ProblemKind::UnmetNeed, "services", false),
     (ProblemKind::IntegrationFailing, "integrations", false),

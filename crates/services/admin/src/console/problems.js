@@ -28,6 +28,7 @@ const PAGES = {
   'certificate-expiry': ['settings', 'certificates'],
   'disk-space': ['cluster'],
   'queue-memory': ['cluster'],
+  'partition-stalled': ['cluster'],
   'node-down': ['cluster'],
   'node-crashed': ['cluster'],
 };

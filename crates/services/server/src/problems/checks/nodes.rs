@@ -31,6 +31,12 @@ pub(super) fn of_component(component: &UnhealthyComponent) -> Option<Finding> {
             "Check the node's CPU and its disk. In a cluster, check Kafka, and whether its fetch \
              quota (`consumer_byte_rate`) is below the traffic.",
         ),
+        "partitions" => (
+            ProblemKind::PartitionStalled,
+            "clients on all nodes, whose messages in these partitions wait but are not lost",
+            "Read the node's log, and check its CPU and how fast Kafka answers it. A partition \
+             with many queued messages needs time to load, and a restart would begin that again.",
+        ),
         REDIS_COMPONENT => (
             ProblemKind::RedisUnavailable,
             "clients with older queued messages, which arrive late but are not lost",
