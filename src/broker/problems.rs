@@ -38,6 +38,7 @@ pub(super) fn checks(
     let sources = Sources {
         history: Arc::clone(node.sessions().history()),
         run_log,
+        has_rejoined: sluice_platform::has_restarted(),
         sessions: Arc::clone(node.sessions().views()),
         subscriptions: Arc::clone(node.subscriptions()),
         rules: Arc::clone(node.sessions().rules()),

@@ -308,6 +308,12 @@ fn a_suspended_node_rejoins_when_it_was_declared_dead() {
     nodes[0].resume();
     old.expect_close();
     await_rejoin(&nodes[0], 1);
+    let reports = |kind: &str| {
+        let series = format!("sluiceProblems{{kind=\"{kind}\",severity=\"warning\"}}");
+        nodes[0].metric(&series) >= Some(1.0)
+    };
+    nodes[0].eventually("the rejoin is reported", |_| reports("node-rejoined"));
+    assert!(!reports("node-crashed"));
     let mut publisher = client(&nodes[0], "publisher");
     publisher.publish("q", "to the new one", 1);
     assert_eq!(new.recv_and_ack().payload(), "to the new one");

@@ -15,7 +15,7 @@ mod usage;
 pub use linux::*;
 #[cfg(target_os = "macos")]
 pub use macos::*;
-pub use restart::restart;
+pub use restart::{has_restarted, restart};
 pub use usage::ProcessUsage;
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]

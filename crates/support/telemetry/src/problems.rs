@@ -46,6 +46,7 @@ named_values! {
         CannotStart = "cannot-start",
         NodeDown = "node-down",
         NodeCrashed = "node-crashed",
+        NodeRejoined = "node-rejoined",
         RedisUnavailable = "redis-unavailable",
         KafkaThrottling = "kafka-throttling",
         UnmetNeed = "unmet-need",

@@ -31,6 +31,7 @@ const PAGES = {
   'partition-stalled': ['cluster'],
   'node-down': ['cluster'],
   'node-crashed': ['cluster'],
+  'node-rejoined': ['cluster'],
 };
 
 /** @param {Problem} problem */

@@ -48,8 +48,8 @@ pub(super) use redis::watch_redis_memory;
 pub use resources::{Certificate, DataDisk};
 pub use sources::{Probe, Sources};
 
-/// A crash is reported for the window, but long enough for Prometheus to see it.
-const MIN_CRASH_NOTICE_MS: u64 = 120_000;
+/// A crash or a rejoin is reported for the window, but long enough for Prometheus to see it.
+const MIN_RESTART_NOTICE_MS: u64 = 120_000;
 
 /// The state that the checks cannot find again after a restart.
 #[derive(Default, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ pub struct Checks {
     window_ms: u64,
     census: Census,
     is_restored: bool,
-    crash_notice_until_ms: u64,
+    restart_notice_until_ms: u64,
     /// The last client event that the checks have seen.
     event_position: u64,
     logins: Logins,
@@ -102,7 +102,7 @@ impl Checks {
             window_ms,
             census: Census::default(),
             is_restored: false,
-            crash_notice_until_ms: 0,
+            restart_notice_until_ms: 0,
             event_position: 0,
             logins: Logins::new(window_ms),
             handshakes: Handshakes::new(window_ms),
@@ -144,8 +144,8 @@ impl Checks {
             return;
         }
         let now_ms = clock::steady_ms();
-        if crash.is_some() {
-            self.crash_notice_until_ms = now_ms + self.window_ms.max(MIN_CRASH_NOTICE_MS);
+        if crash.is_some() || self.sources.has_rejoined {
+            self.restart_notice_until_ms = now_ms + self.window_ms.max(MIN_RESTART_NOTICE_MS);
         }
         let Census { connected, subscribers, .. } = crash.unwrap_or_default();
         self.disconnects.restore(saved.fleet, connected, now_ms);
@@ -177,7 +177,10 @@ impl Checks {
             of_node.extend(self.gone_subscribers.check(&self.sources, wall_ms));
             of_node.extend(self.diversions.check(&self.sources, wall_ms));
         }
-        of_node.extend((now_ms < self.crash_notice_until_ms).then(|| nodes::crash(node)));
+        if now_ms < self.restart_notice_until_ms {
+            let has_rejoined = self.sources.has_rejoined;
+            of_node.push(if has_rejoined { nodes::rejoin(node) } else { nodes::crash(node) });
+        }
         of_node.extend(health.iter().filter_map(nodes::of_component));
 
         let of_node = of_node.into_iter().map(|finding| Problem::new(finding, Some(node), wall_ms));

@@ -53,9 +53,19 @@ pub(super) fn crash(node: &str) -> Finding {
         ProblemKind::NodeCrashed,
         format!("the node {node} has restarted without a clean shutdown"),
         "its clients, which lost their connections",
-        "Read the end of its previous log: a node that was cut off from its cluster restarts to \
-         rejoin. If the log gives no reason, check whether the system ran out of memory, lost \
-         power, or killed the process during its shutdown.",
+        "Read the end of its previous log. If the log gives no reason, check whether the system \
+         ran out of memory, lost power, or killed the process during its shutdown.",
+    )
+    .about(node)
+}
+
+pub(super) fn rejoin(node: &str) -> Finding {
+    Finding::new(
+        ProblemKind::NodeRejoined,
+        format!("the node {node} has lost contact with the cluster, and has joined it again"),
+        "its clients, which lost their connections",
+        "Its log gives the reason, at `restarting to rejoin`. Check its network to Kafka, and \
+         whether its machine was suspended or overloaded.",
     )
     .about(node)
 }

@@ -21,6 +21,8 @@ pub struct Sources {
     pub history: Arc<History>,
     /// Keeps the state of the checks for the next run.
     pub run_log: Arc<dyn EventLog>,
+    /// The previous run has ended itself to join the cluster again.
+    pub has_rejoined: bool,
     pub sessions: Arc<SessionViews>,
     pub subscriptions: Arc<Subscriptions>,
     pub rules: Arc<RuleStore>,
