@@ -51,6 +51,9 @@ x-kafka-environment: &kafka-environment
   KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 3
   KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 2
   KAFKA_UNCLEAN_LEADER_ELECTION_ENABLE: "false"
+  # A power cut hits all replicas here, so each write must reach the disk. Sluice cannot see that
+  # containers share a machine. Remove this line only if the brokers get machines of their own.
+  KAFKA_LOG_FLUSH_INTERVAL_MESSAGES: 1
   # When a Kafka broker dies, no message is acknowledged until another one takes over. These
   # settings shorten the failover. They need a local network and enough CPU, because an overloaded
   # Kafka mistakes slow brokers for failed ones. Set the partition counts before the first start.

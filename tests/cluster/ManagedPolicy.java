@@ -23,7 +23,7 @@ public class ManagedPolicy implements CreateTopicPolicy, AlterConfigPolicy {
             boolean isAllowed = switch (name) {
                 case "max.message.bytes" -> Long.parseLong(value) <= 8 << 20;
                 case "segment.bytes" -> Long.parseLong(value) >= 50 << 20;
-                case "segment.ms", "min.insync.replicas" -> false;
+                case "segment.ms", "min.insync.replicas", "flush.messages" -> false;
                 default -> true;
             };
             if (!isAllowed) {

@@ -63,6 +63,12 @@ impl KafkaAdmin {
         eventually(&description, || self.setting(topic, key).filter(|found| found == value));
     }
 
+    pub(crate) fn topics(&self, prefix: &str) -> Vec<String> {
+        let metadata = self.client.inner().fetch_metadata(None, TIMEOUT).unwrap();
+        let names = metadata.topics().iter().map(|topic| topic.name().to_owned());
+        names.filter(|name| name.starts_with(prefix)).collect()
+    }
+
     /// The offset at which consumers of partition 0 stop.
     pub(crate) fn end(&self, topic: &str) -> i64 {
         self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).unwrap().1
@@ -78,14 +84,27 @@ impl KafkaAdmin {
 
     /// Changes one setting, and keeps the others.
     pub(crate) fn set(&self, topic: &str, key: &str, value: &str) {
-        let entries = self.entries(topic);
+        self.replace(topic, key, Some(value));
+        self.await_setting(topic, key, value);
+    }
+
+    /// Removes one setting, so that the topic has the broker's default.
+    pub(crate) fn reset(&self, topic: &str, key: &str, default: &str) {
+        self.replace(topic, key, None);
+        self.await_setting(topic, key, default);
+    }
+
+    fn replace(&self, topic: &str, key: &str, value: Option<&str>) {
+        let mut entries = self.entries(topic);
+        entries.retain(|entry| entry.source == ConfigSource::DynamicTopic && entry.name != key);
         let mut change = AlterConfig::new(ResourceSpecifier::Topic(topic));
-        for entry in entries.iter().filter(|entry| entry.source == ConfigSource::DynamicTopic) {
+        for entry in &entries {
             change = change.set(&entry.name, entry.value.as_deref().unwrap());
         }
-        block_on(self.client.alter_configs(&[change.set(key, value)], &AdminOptions::new()))
-            .unwrap();
-        self.await_setting(topic, key, value);
+        if let Some(value) = value {
+            change = change.set(key, value);
+        }
+        block_on(self.client.alter_configs(&[change], &AdminOptions::new())).unwrap();
     }
 
     /// Grants an operation on all names with this prefix to the user `sluice`. From the first

@@ -74,6 +74,7 @@ mod shared_nodes;
 mod shutdown;
 mod spread_groups;
 mod startup;
+mod syncs;
 mod table_writer;
 mod tbmq_api;
 mod tcp_proxy;

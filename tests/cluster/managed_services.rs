@@ -23,6 +23,7 @@ fn three_nodes_start_a_cluster_under_a_quota_on_new_partitions() {
         .env("TB_KAFKA_ADMIN_CONFIG", format!("client.id:{prefix}"))
         .env("STORAGE_CHECK_INTERVAL_MS", 100)
         .allow_log("lowers the maximum packet size")
+        .allow_log("Kafka refuses to sync")
         .allow_log("Kafka refuses to adjust segments");
     let nodes = std::thread::scope(|scope| {
         let start = |name| start.clone().env("TB_SERVICE_ID", name);

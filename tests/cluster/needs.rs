@@ -15,6 +15,7 @@ use crate::startup::expect_rejection;
 const WARNING: &str = "does not meet a need";
 const REFUSAL: &str = "a new cluster does not start";
 const SEGMENTS: &str = "Kafka refuses to adjust segments";
+const UNSYNCED: &str = "Kafka refuses to sync";
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
@@ -141,7 +142,8 @@ fn a_setting_that_destroys_data_stops_only_a_new_cluster() {
         expect_rejection(cluster.node(), &[REFUSAL, "kafka-configs.sh", &command]);
     }
     cluster.kafka.set(&log, "retention.ms", "-1");
-    let mut node = cluster.node().allow_log(WARNING).allow_log(SEGMENTS).start();
+    let mut node =
+        cluster.node().allow_log(WARNING).allow_log(SEGMENTS).allow_log(UNSYNCED).start();
     await_needs(&node, &[]);
 
     cluster.kafka.set(&log, "retention.ms", "86400000");
@@ -174,7 +176,7 @@ fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
     let (kafka, sessions) = (&cluster.kafka, cluster.topic("client.session"));
     kafka.create(&sessions);
     kafka.set(&sessions, UNCLEAN_ELECTION, "true");
-    kafka.set(&sessions, "flush.messages", "1");
+    kafka.set(&sessions, "flush.messages", "500");
     cluster.check_config(1, &["--add-config cleanup.policy=compact", "kafka-unclean-election"]);
     assert_eq!(kafka.setting(&sessions, "cleanup.policy").unwrap(), "delete");
     assert_eq!(kafka.setting(&cluster.topic("msg.all"), "cleanup.policy"), None);
@@ -182,7 +184,7 @@ fn a_start_corrects_its_topics_and_check_config_changes_nothing() {
     let mut node = cluster.node().allow_log("corrected a topic").start();
     kafka.await_setting(&sessions, "cleanup.policy", "compact");
     assert_eq!(kafka.setting(&sessions, UNCLEAN_ELECTION).unwrap(), "false");
-    assert_eq!(kafka.setting(&sessions, "flush.messages").unwrap(), "1");
+    assert_eq!(kafka.setting(&sessions, "flush.messages").unwrap(), "500");
     // The node would log a warning or exit if the check fenced it, or its transactions.
     cluster.check_config(0, &["OK"]);
     Client::connect(&node, &Connect::v5("c").persistent()).subscribe("t", 1);
@@ -248,7 +250,10 @@ fn the_defaults_fit_a_managed_kafka() {
     const LOWERED: &str = "lowers the maximum packet size to 7863296 bytes";
     let cluster = Cluster::managed();
     cluster.check_config(0, &[LOWERED]);
-    let mut node = cluster.node().allow_log(LOWERED).allow_log(SEGMENTS).start();
+    let mut node =
+        cluster.node().allow_log(LOWERED).allow_log(SEGMENTS).allow_log(UNSYNCED).start();
+    node.eventually("the refusal is logged", |node| node.log().contains(UNSYNCED));
+    assert!(node.log().contains("flush.messages cannot be 1"));
     let payload = "x".repeat(packet_limit(&node) - 20);
     Client::connect(&node, &Connect::v5("p")).retain("t", &payload);
     let queue = cluster.add_integration(&node);
@@ -312,12 +317,12 @@ fn a_restart_keeps_the_operators_settings_on_the_topic_of_an_integration() {
     let (kafka, topic) = (&cluster.kafka, cluster.add_integration(&node));
     kafka.await_setting(&topic, "retention.bytes", "123456789");
     node.stop();
-    kafka.set(&topic, "flush.messages", "1");
+    kafka.set(&topic, "flush.messages", "500");
     kafka.set(&topic, "max.message.bytes", "20000000");
     kafka.set(&topic, "retention.bytes", "-1");
     node.start_again();
     kafka.await_setting(&topic, "retention.bytes", "123456789");
-    assert_eq!(kafka.setting(&topic, "flush.messages").unwrap(), "1");
+    assert_eq!(kafka.setting(&topic, "flush.messages").unwrap(), "500");
     assert_eq!(kafka.setting(&topic, "max.message.bytes").unwrap(), "20000000");
 }
 

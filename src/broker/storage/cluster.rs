@@ -88,6 +88,9 @@ pub(super) async fn open(
         cluster.stop(MIN_STOP_TIMEOUT).await?;
         return Err(error);
     }
+    if waiting_for.is_broker() {
+        cluster.control().spawn("syncs", kafka::adjust_syncs(Arc::clone(kafka.settings())));
+    }
     let engine = ClusterStorage { cluster, kafka, applications, redis, monitor, node_name };
     Ok((Box::new(engine), stores))
 }

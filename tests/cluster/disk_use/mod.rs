@@ -11,6 +11,7 @@ use sluice_harness::support::{Broker, Start};
 use crate::kafka_admin::{KafkaAdmin, Operation, Resource};
 
 const REFUSED: &str = "Kafka refuses to adjust segments";
+const UNSYNCED: &str = "Kafka refuses to sync";
 const BYTES: &str = "segment.bytes";
 const AGE: &str = "segment.ms";
 const LAG: &str = "max.compaction.lag.ms";
@@ -103,6 +104,7 @@ fn without_the_permission_a_node_starts_and_prints_the_command() {
         .env("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", login)
         .env("HISTORY_MESSAGES_ENABLED", false)
         .allow_log(REFUSED)
+        .allow_log(UNSYNCED)
         .start();
     // The command must stay safe when the history is turned on.
     await_command(&node, &existing, "segment.bytes=11011883,segment.ms=21600883");
@@ -113,8 +115,8 @@ fn without_the_permission_a_node_starts_and_prints_the_command() {
 fn a_managed_kafka_gets_the_settings_that_it_allows() {
     let kafka = KafkaAdmin::new(services().kafka());
     let prefix = format!("managed.{}", services().prefix());
-    let node =
-        cluster(services(), &prefix).allow_log(REFUSED).allow_log("lowers the maximum").start();
+    let start = cluster(services(), &prefix).allow_log(REFUSED).allow_log(UNSYNCED);
+    let node = start.allow_log("lowers the maximum").start();
     let publish = format!("{prefix}tbmq.msg.all.publish");
     await_command(&node, &publish, "segment.bytes=10486883,segment.ms=21600883");
     assert!(node.log().contains("segment.ms cannot be 300000"));

@@ -51,6 +51,8 @@ impl Services {
         let folder = folder.map_err(|error| error.to_string())?.keep();
         let mut child = Command::new(repository().join("tests/services"))
             .arg("serve")
+            // A killed service loses nothing without syncs, and they would slow the tests down.
+            .arg("--no-sync")
             .arg("--dir")
             .arg(&folder)
             .args(options)

@@ -56,7 +56,7 @@ struct Parts {
 
 struct Joined {
     control: ControlReader,
-    downlink: GuardedReader,
+    downlink: Box<dyn LogReader>,
     gaps: Vec<Range<LogOffset>>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Each run reads one partition of the downlink, from the moment that it joins. It skips the
 //! records of other runs: its predecessors, and nodes that share the partition.
+//!
+//! Kafka does not sync the downlink (docs/decisions/052). If it loses records, their reader starts a
+//! new run, which needs none of them. That is no [loss](crate::losses) of data.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +18,6 @@ use sluice_cluster_services::{
 use sluice_storage::{RunId, StorageError};
 use tokio::task::coop::consume_budget;
 
-use crate::losses::GuardedReader;
 use crate::record::{decode, encode};
 use crate::run::Run;
 use crate::state::Address;
@@ -76,13 +78,13 @@ impl Downlink {
     }
 
     /// Returns a reader of all messages that are sent to this run from now on.
-    pub(crate) async fn open(&self, run: &Arc<Run>) -> Result<GuardedReader, StorageError> {
+    pub(crate) async fn open(&self, run: &Run) -> Result<Box<dyn LogReader>, StorageError> {
         let address = run.state.lock().address_of(run.settings.run).ok_or(StorageError::Fenced)?;
         let log = self.address.get_or_init(|| address).log();
         let Bounds { first, end } = self.logs.bounds(log).await?;
         // A reader notices a lost tail only once it has read a record.
         let last = RecordNumber::new(end.get() - 1).max(first);
-        Ok(GuardedReader::new(run, log, ReadFrom::Number(last)))
+        Ok(self.logs.reader(log, ReadFrom::Number(last)))
     }
 
     pub(crate) fn take_handlers(&self) -> BTreeMap<Channel, Handler> {
@@ -97,7 +99,7 @@ fn own_address(address: &OnceLock<Address>) -> Address {
 /// Passes messages to their handlers until the run ends.
 pub(crate) async fn receive(
     run: Arc<Run>,
-    mut reader: GuardedReader,
+    mut reader: Box<dyn LogReader>,
     mut handlers: BTreeMap<Channel, Handler>,
 ) {
     let receive = async {
@@ -111,7 +113,8 @@ pub(crate) async fn receive(
                 consume_budget().await;
             }
         }
-        Ok::<_, StorageError>(())
+        // If the control log has lost records too, its reader must report that first.
+        run.appender.read_back().await.map(drop)
     };
     match receive.await {
         Ok(()) => {

@@ -5,7 +5,7 @@ use sluice_cluster_services::{LogId, NewRecord, Read, ReadFrom, RecordNumber, To
 use sluice_storage::LogOffset;
 
 use super::node::{LAYOUT, Node, sleep_ms};
-use crate::Checkpoint;
+use crate::{Checkpoint, Downlink};
 
 const LOG: LogId = Topic::Queue.partition(1);
 
@@ -78,6 +78,27 @@ async fn all_nodes_exit_once_if_one_has_read_lost_records() {
     assert_eq!(reader.next().await.unwrap(), Read::Records(servers.records(LOG)));
     sleep_ms(1000).await;
     assert!([a, b].iter().all(|node| node.damage().is_some() && !node.peers().is_fenced()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_downlink_restarts_its_reader_and_is_no_loss_of_data() {
+    for is_control_lost in [false, true] {
+        let servers = Servers::new(1);
+        let (a, b) = Node::pair(&servers).await;
+        let (downlink, early) = (b.address().log(), servers.end(LogId::CONTROL));
+        write(&*a.services().logs.writer(downlink), Downlink::filler(a.address())).await.unwrap();
+        sleep_ms(3000).await;
+        servers.lose_tail(downlink, RecordNumber::FIRST);
+        if is_control_lost {
+            servers.lose_tail(LogId::CONTROL, early);
+        }
+        let reason = b.peers().fenced().await;
+        assert_eq!(b.peers().may_rejoin(), !is_control_lost, "{reason}");
+        sleep_ms(1000).await;
+        assert_eq!(a.peers().is_fenced(), is_control_lost);
+        let restarted = Node::start(&servers, "b").await;
+        assert_eq!(restarted.damage().is_some(), is_control_lost);
+    }
 }
 
 #[tokio::test(start_paused = true)]

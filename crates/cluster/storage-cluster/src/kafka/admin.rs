@@ -6,7 +6,7 @@ use std::time::Duration;
 use rdkafka::admin::{AdminClient, AdminOptions, ConfigEntry, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
-use rdkafka::metadata::Metadata;
+use rdkafka::metadata::{Metadata, MetadataTopic};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use sluice_outbound::kafka::Watched;
 use sluice_storage::{RetentionLimits, StorageError};
@@ -30,6 +30,8 @@ const CALLBACK_TIME: Duration = Duration::from_millis(100);
 pub(super) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Limits the wait for a frozen broker, which accepts requests but does not answer them.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The topic in which Kafka keeps the state of all transactions.
+pub(super) const TRANSACTION_LOG: &str = "__transaction_state";
 
 pub(super) struct TopicAdmin {
     pub(super) client: Arc<Watched<AdminClient<HealthCallbacks>>>,
@@ -106,9 +108,17 @@ impl TopicAdmin {
 
     /// Fetches the metadata of one topic only, because a cluster can have many thousands of topics.
     pub(super) fn metadata(&self, topic: &str) -> Result<Metadata, StorageError> {
+        self.fetch_metadata(Some(topic))
+    }
+
+    pub(super) fn metadata_of_all_topics(&self) -> Result<Metadata, StorageError> {
+        self.fetch_metadata(None)
+    }
+
+    fn fetch_metadata(&self, topic: Option<&str>) -> Result<Metadata, StorageError> {
         self.client
             .inner()
-            .fetch_metadata(Some(topic), self.timeout)
+            .fetch_metadata(topic, self.timeout)
             .map_err(|error| unavailable("no Kafka broker is responding", &error))
     }
 
@@ -116,12 +126,9 @@ impl TopicAdmin {
         Ok(self.metadata(&settings.topic_name(&settings.config.topics.log))?.brokers().len())
     }
 
-    /// The lowest number of replicas among a topic's partitions, including those on brokers that
-    /// are down. `None`: the topic does not exist, or this client may not see it.
+    /// See [`fewest_replicas`].
     pub(super) fn replica_count(&self, topic: &str) -> Result<Option<usize>, StorageError> {
-        let metadata = self.metadata(topic)?;
-        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
-        Ok(partitions.map(|partition| partition.replicas().len()).min())
+        Ok(self.metadata(topic)?.topics().first().and_then(fewest_replicas))
     }
 
     /// Empty if the topic does not exist, or Kafka does not show its settings to this client.
@@ -256,6 +263,12 @@ impl TopicAdmin {
         }
         Ok(())
     }
+}
+
+/// The lowest number of replicas among a topic's partitions, including those on brokers that are
+/// down. `None`: the topic does not exist, or this client may not see it.
+pub(super) fn fewest_replicas(topic: &MetadataTopic) -> Option<usize> {
+    topic.partitions().iter().map(|partition| partition.replicas().len()).min()
 }
 
 /// Treats a request that this Kafka does not support as refused, because a retry would not help.

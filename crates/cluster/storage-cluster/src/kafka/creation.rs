@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::admin::{LEADER_POLL_INTERVAL, TopicAdmin, answer};
 use super::health::unavailable;
+use super::hosts::Hosts;
 use super::native_admin::{Refusal, Request};
 use super::settings::KafkaSettings;
 use super::threads::block_on;
@@ -173,6 +174,10 @@ impl TopicAdmin {
         refused: &mut Refused,
     ) -> CreateResult {
         let (name, mut spec) = (&topic.name, TopicSpec::new(settings, topic, brokers)?);
+        if topic.needs_sync {
+            let log = settings.topic_name(&settings.config.topics.log);
+            spec.sync_if_exposed(Hosts::of(&self.metadata(&log)?));
+        }
         spec.avoid(refused);
         let mut created = self.create_as(name, &spec)?;
         if created.is_err() {

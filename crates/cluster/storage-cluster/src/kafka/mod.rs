@@ -10,6 +10,7 @@
 //! | `earlier` | the records of data format 1, for the conversion |
 //! | `partitions`, `topic_spec` | which topics a cluster has, and their settings |
 //! | `segment_limits`, `segments` | the settings with which Kafka frees its disk soon |
+//! | `hosts`, `syncs` | which topics Kafka must sync to survive a power cut |
 //! | `needs`, `duties` | whether Kafka provides what Sluice needs |
 //! | `settings`, `check`, `health` | the configuration and the errors of librdkafka's clients |
 //! | `admin`, `creation`, `native_admin`, `scan`, `blocking_writer`, `flush`, `threads` | calls that block |
@@ -37,6 +38,7 @@ mod earlier;
 mod flush;
 mod format;
 mod health;
+mod hosts;
 mod logs;
 mod native_admin;
 mod needs;
@@ -51,6 +53,7 @@ mod settings;
 mod state;
 #[cfg(test)]
 mod stored_records;
+mod syncs;
 mod tables;
 mod threads;
 mod topic_spec;
@@ -63,3 +66,4 @@ pub use readable::Skipped;
 pub use salvage::{DamagedKafka, RecordChecks};
 pub use segments::adjust_segments;
 pub use settings::KafkaSettings;
+pub use syncs::adjust_syncs;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use sluice_cluster_services::{Layout, Topic};
 use sluice_storage::{StorageError, Table};
 
+use super::hosts::Hosts;
 use super::segment_limits::{self, HistoryLimits, Keeps, SEGMENT_BYTES, SEGMENT_BYTES_KEY};
 use super::settings::KafkaSettings;
 use crate::TopicConfig;
@@ -35,11 +36,13 @@ pub(super) struct RequiredTopic<'a> {
     pub(super) name: String,
     pub(super) config: &'a TopicConfig,
     pub(super) kind: TopicKind,
+    /// Whether its newest records must survive a power cut (`docs/decisions/052`).
+    pub(super) needs_sync: bool,
 }
 
 impl<'a> RequiredTopic<'a> {
     pub(super) fn new(settings: &KafkaSettings, config: &'a TopicConfig, kind: TopicKind) -> Self {
-        Self { name: settings.topic_name(config), config, kind }
+        Self { name: settings.topic_name(config), config, kind, needs_sync: true }
     }
 }
 
@@ -57,7 +60,9 @@ pub(super) fn required_topics(settings: &KafkaSettings, layout: Layout) -> Vec<R
             | Topic::Checkpoint
             | Topic::History => TopicKind::Log { partitions, has_history: true },
         };
-        RequiredTopic { name: settings.log_topic(topic), config: &topics.log, kind }
+        // A downlink is read by one run of a node, and the next run needs none of it.
+        let needs_sync = topic != Topic::Downlink;
+        RequiredTopic { name: settings.log_topic(topic), config: &topics.log, kind, needs_sync }
     });
     let state = RequiredTopic::new(settings, &topics.state, TopicKind::State);
     let table = |table| RequiredTopic::new(settings, settings.table_topic(table), TopicKind::Table);
@@ -68,6 +73,9 @@ pub(super) const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
 pub(super) const MIN_IN_SYNC_KEY: &str = "min.insync.replicas";
 pub(super) const UNCLEAN_ELECTION_KEY: &str = "unclean.leader.election.enable";
 pub(super) const DELETE_RETENTION_KEY: &str = "delete.retention.ms";
+pub(super) const FLUSH_KEY: &str = "flush.messages";
+/// With this value, a replica syncs each batch before it confirms it.
+pub(super) const FLUSH_EACH_WRITE: &str = "1";
 
 /// How long a compacted topic keeps deletions. A starting node must read them all, so this is short
 /// until a [slow start](super::deletions) needs more.
@@ -146,6 +154,13 @@ impl TopicSpec {
         spec.set_optional(MIN_IN_SYNC_KEY, &min_in_sync(replicas).to_string());
         spec.set_optional(UNCLEAN_ELECTION_KEY, "false");
         Ok(spec)
+    }
+
+    /// Makes Kafka sync each write if one power cut can hit all replicas.
+    pub(super) fn sync_if_exposed(&mut self, hosts: Hosts) {
+        if hosts.share_power(usize::try_from(self.replication).unwrap_or(0)) {
+            self.set_optional(FLUSH_KEY, FLUSH_EACH_WRITE);
+        }
     }
 
     pub(super) fn partitions(&self) -> i32 {
@@ -280,6 +295,28 @@ mod tests {
         assert_eq!((default.partitions, default.replication), (1, 1));
         assert_eq!(default.settings["cleanup.policy"], "compact");
         assert_eq!(default.settings["min.insync.replicas"], "1");
+    }
+
+    #[test]
+    fn replicas_on_separate_machines_are_not_synced() {
+        let settings = KafkaSettings::new(KafkaConfig::default());
+        for (brokers, hosts, configured, expected) in [
+            (3, Hosts::MaybeSeveral, None, None),
+            (3, Hosts::MaybeSeveral, Some(("replication.factor", "1")), Some("1")),
+            (1, Hosts::MaybeSeveral, None, Some("1")),
+            (3, Hosts::One, None, Some("1")),
+            (3, Hosts::One, Some((FLUSH_KEY, "500")), Some("500")),
+        ] {
+            let property =
+                configured.map(|(key, value): (&str, &str)| (key.to_owned(), value.to_owned()));
+            let properties: Vec<(String, String)> = property.into_iter().collect();
+            let config = TopicConfig { properties, ..TopicConfig::default() };
+            let topic = RequiredTopic::new(&settings, &config, TopicKind::Application);
+            let mut spec = TopicSpec::new(&settings, &topic, brokers).expect("is valid");
+            spec.sync_if_exposed(hosts);
+            let found = spec.settings.get(FLUSH_KEY).map(String::as_str);
+            assert_eq!(found, expected, "{brokers} brokers, {hosts:?}, {configured:?}");
+        }
     }
 
     /// Kafka rejects a batch that is larger than a segment.

@@ -51,6 +51,7 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use self::append::Appender;
 use self::delivery_state::DeliveryState;
 use self::orphans::KafkaApplicationTopics;
+pub(super) use self::orphans::config_of_topic;
 use self::registry::Registry;
 pub use self::reload::{LiveTopics, LogsOf};
 pub(super) use self::salvage::read_undelivered;

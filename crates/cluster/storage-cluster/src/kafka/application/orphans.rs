@@ -13,6 +13,8 @@ use sluice_storage::{
 
 use super::names::{GROUP_DIGEST_BYTES, client_topic_part, group_topic_part};
 use super::registry::Registry;
+use crate::TopicConfig;
+use crate::kafka::settings::KafkaSettings;
 use crate::kafka::threads::blocking;
 
 /// The topics of APPLICATION clients and groups.
@@ -34,6 +36,14 @@ pub(super) enum ParsedTopic<'a> {
 }
 
 impl TopicPrefixes {
+    fn new(settings: &KafkaSettings) -> Self {
+        let topics = &settings.config.topics;
+        Self {
+            clients: format!("{}.", settings.topic_name(&topics.application)),
+            groups: format!("{}.", settings.topic_name(&topics.application_shared)),
+        }
+    }
+
     /// Returns `None` for topics of other kinds and of other programs.
     pub(super) fn parse<'a>(&self, topic: &'a str) -> Option<ParsedTopic<'a>> {
         if let Some((owner, incarnation)) = split_name(topic, &self.groups)
@@ -77,6 +87,17 @@ impl TopicPrefixes {
     }
 }
 
+/// The configuration that applies to a topic, if it is an application log.
+pub(in crate::kafka) fn config_of_topic<'a>(
+    settings: &'a KafkaSettings,
+    topic: &str,
+) -> Option<&'a TopicConfig> {
+    Some(match TopicPrefixes::new(settings).parse(topic)? {
+        ParsedTopic::Client(..) => &settings.config.topics.application,
+        ParsedTopic::Group(..) => &settings.config.topics.application_shared,
+    })
+}
+
 /// Splits a topic's name after the prefix into owner and incarnation.
 fn split_name<'a>(topic: &'a str, prefix: &str) -> Option<(&'a str, Incarnation)> {
     let (owner, incarnation) = topic.strip_prefix(prefix)?.rsplit_once('.')?;
@@ -97,12 +118,7 @@ fn is_group_part(owner: &str) -> bool {
 
 impl KafkaApplicationTopics {
     pub(super) fn prefixes(&self) -> TopicPrefixes {
-        let settings = &self.0.settings;
-        let topics = &settings.config.topics;
-        TopicPrefixes {
-            clients: format!("{}.", settings.topic_name(&topics.application)),
-            groups: format!("{}.", settings.topic_name(&topics.application_shared)),
-        }
+        TopicPrefixes::new(&self.0.settings)
     }
 
     async fn list_topics(&self) -> Result<Vec<String>, StorageError> {

@@ -4,7 +4,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use sluice_storage::StorageError;
 
 use super::rules::{self, TopicFacts};
-use crate::kafka::admin::TopicAdmin;
+use crate::kafka::admin::{TRANSACTION_LOG, TopicAdmin};
 use crate::kafka::creation::Refused;
 use crate::kafka::partitions::wanted_layout;
 use crate::kafka::settings::KafkaSettings;
@@ -145,7 +145,7 @@ pub(super) fn transaction_log(
     admin: &TopicAdmin,
     settings: &KafkaSettings,
 ) -> Result<Option<UnmetNeed>, StorageError> {
-    let metadata = admin.metadata("__transaction_state")?;
+    let metadata = admin.metadata(TRANSACTION_LOG)?;
     let error = metadata.topics().first().and_then(|topic| topic.error());
     if error.map(RDKafkaErrorCode::from) != Some(RDKafkaErrorCode::UnknownTopicOrPartition) {
         return Ok(None);

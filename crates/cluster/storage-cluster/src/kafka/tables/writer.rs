@@ -18,6 +18,7 @@ use crate::kafka::partitions::Partitions;
 use crate::kafka::segment_limits::SHORT_SEGMENT_MS;
 use crate::kafka::settings::KafkaSettings;
 use crate::kafka::state::{Save, StoredState, TableOffsets, save_record};
+use crate::kafka::syncs::sync_transaction_log;
 use crate::kafka::threads::blocking;
 
 /// Limits the encoded rows in memory.
@@ -54,9 +55,11 @@ impl Writer {
         producer
             .fence_others()
             .inspect_err(|error| duties.record(Duty::WriteTables, &Err(error.clone())))?;
+        let admin = TopicAdmin::new(&settings, Arc::default())?;
+        sync_transaction_log(&admin)?;
         let save = StoredState::read(&settings)?.save;
         // Do not continue the ends of that save: after a loss, all later saves would look torn.
-        let ends = current_ends(&settings, &partitions)?;
+        let ends = current_ends(&admin, &settings, &partitions)?;
         if let Some(Save { ends: saved, .. }) = &save
             && saved.iter().any(|(partition, end)| ends.get(partition) < Some(end))
             && known_torn.as_ref() != Some(saved)
@@ -74,10 +77,10 @@ fn rows_lost() -> StorageError {
 }
 
 fn current_ends(
+    admin: &TopicAdmin,
     settings: &KafkaSettings,
     partitions: &Partitions,
 ) -> Result<TableOffsets, StorageError> {
-    let admin = TopicAdmin::new(settings, Arc::default())?;
     let mut ends = TableOffsets::new();
     for table in Table::ALL {
         let topic = settings.topic_name(settings.table_topic(table));
