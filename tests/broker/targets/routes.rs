@@ -2,6 +2,8 @@
 
 use std::io::{BufRead, BufReader, Write, copy};
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use serde_json::json;
@@ -37,10 +39,65 @@ fn a_message_follows_a_redirect_without_its_credentials() {
         client.publish(&name, "reading", 1);
         broker.eventually("the message is sent", |_| status(&operator, &path)["sent"] == 1);
         assert_eq!((posts(&old).len(), posts(&new).len()), (1, forwarded), "{code}");
-        for request in posts(&new) {
-            assert_eq!(request.body, posts(&old)[0].body);
-            assert!(!format!("{request:?}").contains("secret"), "{request:?}");
-        }
+        let request = &new.requests()[0];
+        assert_eq!(request.body, posts(&old)[0].body.repeat(forwarded));
+        assert!(!format!("{request:?}").contains("secret"), "{request:?}");
+    }
+}
+
+/// INT-1
+#[test]
+fn a_redirect_to_a_login_page_is_an_outage_with_any_status() {
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let mut client = Client::connect(&broker, &Connect::v5("publisher"));
+    for (code, page_status, media_type) in [
+        (301, 200, "text/html"),
+        (302, 401, "application/xhtml+xml"),
+        (303, 200, "text/html; charset=utf-8"),
+        (307, 200, "Text/HTML"),
+        (308, 400, "text/html"),
+    ] {
+        let page = HttpService::start(move |_| (page_status, String::new()));
+        page.add_header(&format!("Content-Type: {media_type}"));
+        let is_logged_in = Arc::new(AtomicBool::new(false));
+        let is_open = Arc::clone(&is_logged_in);
+        let gateway = HttpService::start(move |_| {
+            (if is_open.load(Ordering::SeqCst) { 200 } else { code }, String::new())
+        });
+        gateway.add_header(&format!("Location: {}", url_of(&page)));
+        let name = code.to_string();
+        let path = create(&operator, &draft(&name, &url_of(&gateway), json!({})));
+        client.publish(&name, "reading", 1);
+        broker.eventually("the message waits", |_| {
+            let status = status(&operator, &path);
+            status["error"].to_string().contains("login form") && status["lagMessages"] == 1
+        });
+        is_logged_in.store(true, Ordering::SeqCst);
+        broker.eventually("the message is sent", |_| status(&operator, &path)["sent"] == 1);
+    }
+}
+
+/// The body may contain a secret, but the other origin does not get it.
+#[test]
+fn see_other_confirms_a_message_only_if_its_result_can_be_read() {
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let mut client = Client::connect(&broker, &Connect::v5("publisher"));
+    for code in [200, 400, 401, 404] {
+        let result = HttpService::start(move |_| (code, String::new()));
+        let (name, service) = (code.to_string(), redirecting(303, &url_of(&result)));
+        let settings = json!({ "clientConfiguration": { "body": r#"{"key": "secret"}"# } });
+        let path = create(&operator, &draft(&name, &url_of(&service), settings));
+        client.publish(&name, "reading", 1);
+        broker.eventually("the message is sent or waits", |_| {
+            let status = status(&operator, &path);
+            let waits = status["state"] == "RETRYING" && status["lagMessages"] == 1;
+            if code == 200 { status["sent"] == 1 } else { waits }
+        });
+        let request = &result.requests()[0];
+        assert_eq!((request.line.as_str(), request.body.as_str()), ("GET /events HTTP/1.1", ""));
+        operator.delete(&path).ok();
     }
 }
 

@@ -116,6 +116,8 @@ impl HttpTarget {
             max_idle: MAX_IDLE_CONNECTIONS,
             // A body template can contain credentials.
             redirects: if body.is_some() { Redirects::SameOrigin } else { Redirects::AnyOrigin },
+            // Only the page that it leads to tells a result from a login form.
+            follows_see_other: true,
             ..HttpClientConfig::default()
         };
         let target = Self {

@@ -24,15 +24,18 @@ pub(super) fn interpret(response: &HttpResponse, url_has_expressions: bool) -> R
         let message = describe(response);
         Failure::Temporary(TemporaryError { message, retry_after, ..TemporaryError::default() })
     };
+    // After See Other, the response is to a request without the messages.
+    let can_reject = !response.redirects.contains(&303);
     Err(match response.status {
         _ if is_web_page(response) => Failure::temporary(WEB_PAGE),
-        // See Other: the service has processed the request, and points to the result.
-        200..=299 | 303 => return Ok(()),
+        200..=299 => return Ok(()),
         // Bad Request, Conflict, Content Too Large, URI Too Long, Unsupported Media Type,
         // Unprocessable Content, Request Header Fields Too Large.
-        400 | 409 | 413 | 414 | 415 | 422 | 431 => Failure::Rejected(describe(response)),
+        400 | 409 | 413 | 414 | 415 | 422 | 431 if can_reject => {
+            Failure::Rejected(describe(response))
+        }
         // Not Found, Gone.
-        404 | 410 if url_has_expressions => Failure::Rejected(describe(response)),
+        404 | 410 if can_reject && url_has_expressions => Failure::Rejected(describe(response)),
         _ if retry_after.is_some() => temporary(),
         // These concern the URL or the credentials.
         300..=399 | 401 | 404 | 405 | 410 if !url_has_expressions => temporary(),
@@ -42,11 +45,13 @@ pub(super) fn interpret(response: &HttpResponse, url_has_expressions: bool) -> R
     })
 }
 
-/// Gateways redirect unknown callers to a login page, whose status 200 confirms no message.
+/// Gateways redirect unknown callers to a login page, whose status says nothing about a message.
 pub(super) fn is_web_page(response: &HttpResponse) -> bool {
-    let is_html = |value: &HeaderValue| value.as_bytes().starts_with(b"text/html");
-    response.redirects.iter().any(|status| matches!(status, 302 | 303))
-        && response.headers.get(CONTENT_TYPE).is_some_and(is_html)
+    let is_html = |value: &HeaderValue| {
+        let media_type = value.as_bytes().to_ascii_lowercase();
+        media_type.starts_with(b"text/html") || media_type.starts_with(b"application/xhtml")
+    };
+    !response.redirects.is_empty() && response.headers.get(CONTENT_TYPE).is_some_and(is_html)
 }
 
 pub(super) fn describe(response: &HttpResponse) -> String {

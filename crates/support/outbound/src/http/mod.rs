@@ -27,7 +27,10 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Bytes;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    USER_AGENT,
+};
 use hyper::{Method, Request};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -65,6 +68,9 @@ pub struct HttpClientConfig {
     /// Maximum number of idle connections that are kept open.
     pub max_idle: usize,
     pub redirects: Redirects,
+    /// If set, status 303 is followed after any method, with a GET that has no body. The response
+    /// then no longer answers the original request.
+    pub follows_see_other: bool,
 }
 
 pub struct HttpClient {
@@ -103,16 +109,16 @@ impl HttpClient {
     /// Cancel safe: yes.
     pub async fn request(
         &self,
-        method: Method,
+        mut method: Method,
         path: &str,
         headers: HeaderMap,
-        body: Bytes,
+        mut body: Bytes,
     ) -> Result<HttpResponse, RequestError> {
         let deadline = Instant::now() + self.config.timeout;
         let mut all_headers = self.headers.clone();
         all_headers.extend(headers);
         let (mut pool, mut path) = (Arc::clone(&self.pool), path.to_owned());
-        let mut redirects = Vec::new();
+        let (mut policy, mut redirects) = (self.config.redirects, Vec::new());
         while redirects.len() <= MAX_REDIRECTS {
             let route = pool.route();
             let request = route.request(method.clone(), &path, all_headers.clone(), body.clone());
@@ -122,11 +128,17 @@ impl HttpClient {
                 pool.retire_connections();
                 Err(RequestError::Timeout(self.config.timeout))
             })?;
-            let follows = self.config.redirects.applies_to(response.status, &method);
+            if response.status == 303 && self.config.follows_see_other {
+                // Without the body, another origin cannot learn a secret in it.
+                (method, body, policy) = (Method::GET, Bytes::new(), Redirects::AnyOrigin);
+                all_headers.remove(CONTENT_TYPE);
+                all_headers.remove(CONTENT_ENCODING);
+            }
+            let follows = policy.applies_to(response.status, &method);
             let Some(location) = response.headers.get(LOCATION).filter(|_| follows) else {
                 return Ok(HttpResponse { redirects, ..response });
             };
-            let next = self.config.redirects.follow(route.origin(), &path, location);
+            let next = policy.follow(route.origin(), &path, location);
             let (origin, next_path) = next.map_err(|text| RequestError::Redirect(text.into()))?;
             if origin != *route.origin() {
                 all_headers = public_headers(&all_headers);

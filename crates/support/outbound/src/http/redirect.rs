@@ -24,7 +24,7 @@ pub enum Redirects {
 
 impl Redirects {
     pub(super) fn applies_to(self, status: u16, method: &Method) -> bool {
-        // After 303, the server has processed the request. Only a GET needs the result.
+        // After 303, only a GET may be repeated.
         let has_moved = matches!(status, 301 | 302 | 307 | 308);
         self != Self::Never && (has_moved || (status == 303 && method == Method::GET))
     }

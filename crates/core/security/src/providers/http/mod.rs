@@ -150,6 +150,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
             skips_long_bodies: false,
             max_idle: max_parallel,
             redirects: dialect.redirects(),
+            follows_see_other: false,
         },
     }
 }
