@@ -1,8 +1,10 @@
-//! Sluice against the HTTP services that people really have: the data that arrives, services that
-//! refuse messages, redirects and proxies.
+//! Sluice against the targets that people really have: the data that arrives, services that refuse
+//! messages, redirects, proxies, and tables with keys.
 
 mod data;
 mod failures;
+#[cfg(feature = "databases")]
+mod postgresql;
 mod routes;
 
 use serde_json::{Value, json};

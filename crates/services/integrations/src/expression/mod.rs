@@ -401,10 +401,10 @@ impl Expression {
         self.output(context)?.into_value()
     }
 
-    /// Whether the expression is just `payload`.
+    /// Whether the expression is just this variable.
     #[cfg(feature = "postgresql")]
-    pub(crate) fn is_payload(&self) -> bool {
-        matches!(self, Self::Path { variable, steps } if variable == "payload" && steps.is_empty())
+    pub(crate) fn is_variable(&self, name: &str) -> bool {
+        matches!(self, Self::Path { variable, steps } if variable == name && steps.is_empty())
     }
 
     /// Returns whether the message satisfies this condition. A condition is false if it evaluates

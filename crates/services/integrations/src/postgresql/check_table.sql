@@ -1,5 +1,6 @@
--- Finds definitions that would make the table refuse every row. Returns the setting to change and
--- the reason. $1 is a JSON object with the name of the table and the columns that Sluice sets.
+-- Finds definitions that would make the table refuse every row, or every repeat. Returns the setting
+-- to change and the reason. $1 is a JSON object with the name of the table and the columns that
+-- Sluice sets.
 WITH target AS (
     SELECT ($1::jsonb ->> 'table')::regclass AS id, $1::jsonb -> 'columns' AS columns
 )

@@ -4,6 +4,8 @@
 //! the values to the types of the columns.
 
 mod columns;
+mod repeats;
+mod sql;
 
 use std::time::Duration;
 
@@ -19,6 +21,8 @@ use tokio_postgres::types::{Oid, Type};
 use tokio_postgres::{Client, Config, NoTls, Row};
 
 use self::columns::ColumnType;
+use self::repeats::{KEY_QUERY, Key, key_parameter};
+use self::sql::{converted_rows, insert_statement, quote_table, types_statement};
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, CREDENTIALS, Credentials};
@@ -33,6 +37,9 @@ const HOST: &str = "clientConfiguration.host";
 const DATABASE: &str = "clientConfiguration.database";
 const TABLE: &str = "clientConfiguration.table";
 const FIELDS: &str = "fields";
+
+const CANNOT_COMPARE: &str = "the key is taken, and Sluice cannot tell whether by the same row; \
+                              that needs the privilege SELECT, or the message ID in the key";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_mins(1);
@@ -172,7 +179,7 @@ impl PostgresqlTarget {
         for (index, (name, expression)) in self.format.fields().iter().enumerate() {
             let value =
                 expression.output(context).map_err(|reason| format!("fields.{name}: {reason}"))?;
-            let payload = expression.is_payload().then_some(&context.message.payload[..]);
+            let payload = expression.is_variable("payload").then_some(&context.message.payload[..]);
             let column = types.get(index).unwrap_or(&ColumnType::Other);
             row.insert(name.clone(), column.adapt(value, payload));
         }
@@ -205,8 +212,11 @@ impl PostgresqlTarget {
             self.idle.lock().clear();
             return Err(PostgresError::Timeout(TRANSACTION_TIMEOUT));
         };
-        let is_reusable =
-            result.as_ref().err().is_none_or(|error| is_rejection(error) || is_suspect(error));
+        let is_reusable = result.as_ref().err().is_none_or(|error| {
+            // A user who may only insert is refused each comparison.
+            let is_denied = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+            is_rejection(error) || is_suspect(error) || is_denied
+        });
         if is_reusable {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
@@ -241,7 +251,18 @@ impl PostgresqlTarget {
         let rows: Vec<&[u8]> = items.iter().map(|item| item.content.as_slice()).collect();
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;
-        match self.execute(&self.statement, &rows).await {
+        let mut written = self.execute(&self.statement, &rows).await;
+        if let Err(PostgresError::Postgres(error)) = &written
+            && let Some(key) = key_parameter(error, &self.table, &self.format)
+        {
+            written = self.insert_without_repeats(&key, &rows, items.len()).await;
+            if let Err(PostgresError::Postgres(error)) = &written
+                && is_refused_statement(error)
+            {
+                return Err(Failure::Rejected(format!("{CANNOT_COMPARE}: {}", describe(error))));
+            }
+        }
+        match written {
             Ok(_) => Ok(()),
             Err(PostgresError::Postgres(error)) => {
                 if is_rejection(&error) || self.is_conversion_error(&error, &rows).await {
@@ -256,7 +277,22 @@ impl PostgresqlTarget {
         }
     }
 
-    /// Finds columns and constraints that would make the table refuse every row.
+    /// `key` is the parameter of [`KEY_QUERY`].
+    async fn insert_without_repeats(
+        &self,
+        key: &str,
+        rows: &str,
+        row_count: usize,
+    ) -> Result<Vec<Row>, PostgresError> {
+        let found = self.execute(KEY_QUERY, key).await?;
+        let statement = match found.first() {
+            Some(row) => Key::read(row)?.retry_statement(&self.table, &self.format, row_count),
+            None => self.statement.clone(),
+        };
+        self.execute(&statement, rows).await
+    }
+
+    /// Finds columns and constraints that would make the table refuse every row, or every repeat.
     async fn check_table(&self) -> Vec<FieldError> {
         let columns: Vec<_> = self.format.field_names().collect();
         let target = json!({ "table": quote_table(&self.table), "columns": columns });
@@ -282,36 +318,6 @@ impl PostgresqlTarget {
         matches!(converted, Err(PostgresError::Postgres(again)) if again.code() == error.code())
             && self.execute(&self.conversion, "[]").await.is_ok()
     }
-}
-
-/// Rows that violate a unique constraint are skipped, because messages can be sent twice.
-fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
-    let rows = converted_rows(table);
-    let table = quote_table(table);
-    let columns = columns.map(quote).collect::<Vec<_>>().join(", ");
-    format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM {rows} ON CONFLICT DO NOTHING")
-}
-
-/// Selects the types of the columns. Unlike the system catalogs, this needs no privilege.
-fn types_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
-    // COALESCE turns a domain into its base type.
-    let type_of = |column| format!("pg_typeof(COALESCE({}, NULL))", quote(column));
-    let types = columns.map(type_of).collect::<Vec<_>>().join(", ");
-    let rows = converted_rows(table);
-    format!("SELECT ARRAY[{types}]::oid[] FROM (SELECT) AS one LEFT JOIN {rows} ON true")
-}
-
-/// The SQL that converts the JSON parameter to rows of the table.
-fn converted_rows(table: &str) -> String {
-    format!("json_populate_recordset(NULL::{}, $1::text::json)", quote_table(table))
-}
-
-fn quote_table(table: &str) -> String {
-    table.split('.').map(quote).collect::<Vec<_>>().join(".")
-}
-
-fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Whether the error itself shows that the values of a row have caused it. For ambiguous errors,
@@ -341,6 +347,11 @@ fn is_suspect(error: &tokio_postgres::Error) -> bool {
     // A missing partition, row-level security, and a trigger's own error code.
     let routine = error.as_db_error().and_then(|error| error.routine());
     matches!(routine, Some("ExecFindPartition" | "ExecWithCheckOptions" | "exec_stmt_raise"))
+}
+
+/// Class 42 contains missing privileges, and unknown columns and operators.
+fn is_refused_statement(error: &tokio_postgres::Error) -> bool {
+    error.code().is_some_and(|state| state.code().starts_with("42"))
 }
 
 fn field_error(error: &PostgresError) -> FieldError {
@@ -417,5 +428,7 @@ impl Target for PostgresqlTarget {
     }
 }
 
+#[cfg(test)]
+mod key_tests;
 #[cfg(test)]
 mod tests;

@@ -32,7 +32,7 @@ fn command(name: &str, folder: &Path) -> Command {
     command
 }
 
-async fn postgresql() -> Server {
+pub(super) async fn postgresql() -> Server {
     postgresql_with(&[]).await
 }
 
@@ -68,7 +68,7 @@ async fn postgresql_with(files: &[(&str, &str)]) -> Server {
 }
 
 /// Connects as the superuser. Retries while the server is still starting up.
-async fn connect(server: &Server) -> tokio_postgres::Client {
+pub(super) async fn connect(server: &Server) -> tokio_postgres::Client {
     let mut config = tokio_postgres::Config::new();
     config.user("sluice").password("secret").dbname("postgres");
     loop {
@@ -82,7 +82,12 @@ async fn connect(server: &Server) -> tokio_postgres::Client {
     }
 }
 
-fn target(server: &Server, password: &str, table: &str, fields: Value) -> Arc<dyn Target> {
+pub(super) fn target(
+    server: &Server,
+    password: &str,
+    table: &str,
+    fields: Value,
+) -> Arc<dyn Target> {
     let configuration = json!({
         "fields": fields,
         "clientConfiguration": {
@@ -94,7 +99,7 @@ fn target(server: &Server, password: &str, table: &str, fields: Value) -> Arc<dy
         .expect("the settings are valid")
 }
 
-fn message(seq: u64, payload: &str) -> Message {
+pub(super) fn message(seq: u64, payload: &str) -> Message {
     Message {
         id: MessageId { incarnation: 0, seq, received_ms: 0 },
         topic: "plant/1".into(),
@@ -185,7 +190,6 @@ async fn the_check_finds_tables_that_would_refuse_every_row() {
         ("required", Some("fields")),
         ("generated", Some("fields")),
         ("domain", Some("fields")),
-        ("deferred", Some("clientConfiguration.table")),
         ("constant", Some("clientConfiguration.table")),
         ("defaults", None),
         ("triggered", None),
@@ -196,6 +200,8 @@ async fn the_check_finds_tables_that_would_refuse_every_row() {
         let is_inserted = target.deliver(&[message(1, "1")]).await == Ok(vec![Outcome::Delivered]);
         assert_eq!(is_inserted, field.is_none(), "{table}");
     }
+    let deferred = target(&server, "secret", "deferred", json!({"a": "payload"})).check().await;
+    assert_eq!(deferred.expect_err("it is refused")[0].field, "clientConfiguration.table");
 }
 
 /// `openssl req -x509` creates such a certificate by default.
