@@ -37,3 +37,29 @@ fn a_different_reading_with_the_same_key_is_a_dead_letter() {
     assert_eq!(operator.get(&path).ok()["deadLetters"], 1);
     assert_eq!(server.run("SELECT time, value FROM t ORDER BY time"), "1|20.1\n2|20.2");
 }
+
+#[test]
+fn a_resent_dead_letter_does_not_replace_a_newer_value() {
+    let server = DatabaseServer::start(Kind::Postgresql);
+    server.run(
+        "CREATE TABLE t (device text PRIMARY KEY, time int,
+                         value int CONSTRAINT low CHECK (value < 9))",
+    );
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let fields = json!({ "device": "clientId", "time": "payload[0]", "value": "payload[1]" });
+    let mut draft = table_draft(&server, &fields);
+    draft["configuration"]["clientConfiguration"]["updateKey"] = json!(["device"]);
+    draft["configuration"]["clientConfiguration"]["updateOrder"] = json!("time");
+    let path = create(&operator, &draft);
+    let mut client = Client::connect(&broker, &Connect::v5("meter"));
+    client.publish("t", "[1, 50]", 1);
+    broker.eventually("it is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
+    client.publish("t", "[2, 6]", 1);
+    client.publish("t", "[3, 7]", 1);
+    broker.eventually("the others are sent", |_| status(&operator, &path)["sent"] == 2);
+    server.run("ALTER TABLE t DROP CONSTRAINT low");
+    operator.post(&format!("{path}/dead-letters/send"), &json!({})).ok();
+    assert_eq!(operator.get(&path).ok()["deadLetters"], 0);
+    assert_eq!(server.run("SELECT * FROM t"), "meter|3|7");
+}

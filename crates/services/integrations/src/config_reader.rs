@@ -131,6 +131,17 @@ impl<'a> ConfigReader<'a> {
         pairs.unwrap_or_default()
     }
 
+    #[cfg(feature = "postgresql")]
+    pub(crate) fn texts(&mut self, key: &'static str) -> Vec<&'a str> {
+        let Some(value) = self.value(key) else { return Vec::new() };
+        let texts: Option<Vec<_>> =
+            value.as_array().and_then(|list| list.iter().map(Value::as_str).collect());
+        if texts.is_none() {
+            self.error(key, "expected a list of strings");
+        }
+        texts.unwrap_or_default()
+    }
+
     /// Reads a list of topic filters, without reporting an error.
     pub(crate) fn filters(&mut self, key: &'static str) -> Result<Vec<TopicFilter>, String> {
         let Some(list) = self.value(key) else { return Ok(Vec::new()) };

@@ -155,3 +155,77 @@ async fn a_trigger_can_report_a_taken_key_or_take_a_row() {
     assert_eq!(rejected(&*target, &messages).await, [3]);
     assert_eq!(stored(&client).await, "a1");
 }
+
+fn updating(server: &Server, user: &str, key: Value, order: Option<&str>) -> Value {
+    let fields = json!({"k": "payload.k", "v": "payload.v", "time": "time"});
+    let mut configuration = configuration(server, user, fields);
+    configuration["clientConfiguration"]["updateKey"] = key;
+    configuration["clientConfiguration"]["updateOrder"] = order.into();
+    configuration
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
+async fn the_newest_message_wins_in_any_order_and_any_batches() {
+    let server = postgresql().await;
+    let client = connect(&server).await;
+    create(&client, "(k text PRIMARY KEY, v int, time timestamptz)").await;
+    let messages =
+        [reading(1, "a", 3), later(reading(2, "a", 2)), later(later(reading(3, "a", 1)))];
+    for (column, expected) in [(None, "a1"), (Some("v"), "a3")] {
+        let target = opened(&updating(&server, "sluice", json!(["k"]), column));
+        assert_eq!(target.check().await, Ok(()));
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            for batch_len in 1..=3 {
+                client.batch_execute("DELETE FROM t").await.expect("the table is emptied");
+                let ordered = order.map(|index: usize| messages[index].clone());
+                for batch in ordered.chunks(batch_len) {
+                    assert!(rejected(&*target, batch).await.is_empty());
+                }
+                assert_eq!(stored(&client).await, expected, "{order:?} by {batch_len}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
+async fn of_equally_old_messages_the_last_valid_one_wins() {
+    let server = postgresql().await;
+    let client = connect(&server).await;
+    let table = "(k text UNIQUE, v int UNIQUE CHECK (v < 9), time timestamptz); \
+                 INSERT INTO t VALUES ('a', 0, NULL)";
+    create(&client, table).await;
+    let target = opened(&updating(&server, "sluice", json!(["k"]), None));
+    let messages = [reading(1, "a", 2), reading(2, "b", 3), reading(3, "a", 1)];
+    assert!(rejected(&*target, &messages).await.is_empty());
+    assert_eq!(stored(&client).await, "a1 b3");
+    let messages =
+        [reading(4, "a", 4), reading(5, "a", 9), message(6, r#"{"v": 5}"#), reading(7, "c", 3)];
+    assert_eq!(rejected(&*target, &messages).await, [1, 2, 3]);
+    assert_eq!(stored(&client).await, "a4 b3");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL: use `tests/run`"]
+async fn the_wrong_settings_of_an_update_are_named() {
+    let server = postgresql().await;
+    let table = "(k text PRIMARY KEY, v int, time timestamptz); \
+                 CREATE USER writer PASSWORD 'secret'; GRANT INSERT ON t TO writer";
+    create(&connect(&server).await, table).await;
+    for (user, key, order, setting) in [
+        ("sluice", json!("k"), None, "updateKey"),
+        ("sluice", json!(["other"]), None, "updateKey"),
+        ("sluice", json!(["v"]), None, "updateKey"),
+        ("sluice", json!(["k"]), Some("other"), "updateOrder"),
+        ("sluice", json!([]), Some("v"), "updateOrder"),
+        ("writer", json!(["k"]), None, "table"),
+    ] {
+        let configuration = updating(&server, user, key, order);
+        let errors = match open("POSTGRESQL", &configuration, &TargetRestrictions::default()) {
+            Ok(target) => target.check().await.expect_err(setting),
+            Err(errors) => errors,
+        };
+        assert_eq!(errors[0].field, format!("clientConfiguration.{setting}"), "{errors:?}");
+    }
+}

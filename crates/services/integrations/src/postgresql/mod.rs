@@ -1,4 +1,4 @@
-//! Inserts messages into a table of PostgreSQL or TimescaleDB.
+//! Writes messages to a table of PostgreSQL or TimescaleDB.
 //!
 //! All rows of a batch are passed to a single statement as one JSON parameter. PostgreSQL converts
 //! the values to the types of the columns.
@@ -6,6 +6,7 @@
 mod columns;
 mod repeats;
 mod sql;
+mod update;
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use tokio_postgres::{Client, Config, NoTls, Row};
 use self::columns::ColumnType;
 use self::repeats::{KEY_QUERY, Key, key_parameter};
 use self::sql::{converted_rows, insert_statement, quote_table, types_statement};
+use self::update::Update;
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, CREDENTIALS, Credentials};
@@ -62,6 +64,7 @@ pub(crate) struct PostgresqlTarget {
     config: Config,
     format: Format,
     table: String,
+    update: Option<Update>,
     statement: String,
     /// Converts the rows as `statement` does, but does not insert them.
     conversion: String,
@@ -143,6 +146,11 @@ impl PostgresqlTarget {
                 format!("expected an expression for each column (without *), such as {example}"),
             );
         }
+        let update = Update::read(settings, &format);
+        let statement = match &update {
+            Some(update) => update.statement(table, &format),
+            None => insert_statement(table, format.field_names()),
+        };
         let tls =
             has_tls.then(|| credentials::value_or_report(settings, HOST, credentials.tls.load()));
         let mut config = Config::new();
@@ -158,7 +166,8 @@ impl PostgresqlTarget {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
             table: table.to_owned(),
-            statement: insert_statement(table, format.field_names()),
+            update,
+            statement,
             conversion: format!("SELECT count(*) FROM {}", converted_rows(table)),
             format,
             column_types: Mutex::default(),
@@ -179,6 +188,9 @@ impl PostgresqlTarget {
         for (index, (name, expression)) in self.format.fields().iter().enumerate() {
             let value =
                 expression.output(context).map_err(|reason| format!("fields.{name}: {reason}"))?;
+            if value.is_null() && self.update.as_ref().is_some_and(|it| it.requires(name)) {
+                return Err(format!("fields.{name}: the value is missing, but updates need it"));
+            }
             let payload = expression.is_variable("payload").then_some(&context.message.payload[..]);
             let column = types.get(index).unwrap_or(&ColumnType::Other);
             row.insert(name.clone(), column.adapt(value, payload));
@@ -252,7 +264,8 @@ impl PostgresqlTarget {
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;
         let mut written = self.execute(&self.statement, &rows).await;
-        if let Err(PostgresError::Postgres(error)) = &written
+        if self.update.is_none()
+            && let Err(PostgresError::Postgres(error)) = &written
             && let Some(key) = key_parameter(error, &self.table, &self.format)
         {
             written = self.insert_without_repeats(&key, &rows, items.len()).await;
@@ -344,9 +357,18 @@ fn is_rejection(error: &tokio_postgres::Error) -> bool {
 
 /// Whether the error may affect only some rows, although an operator can repair its cause.
 fn is_suspect(error: &tokio_postgres::Error) -> bool {
-    // A missing partition, row-level security, and a trigger's own error code.
+    // A missing partition, row-level security, a trigger's own error code, and two rows to which a
+    // trigger has given one key.
     let routine = error.as_db_error().and_then(|error| error.routine());
-    matches!(routine, Some("ExecFindPartition" | "ExecWithCheckOptions" | "exec_stmt_raise"))
+    matches!(
+        routine,
+        Some(
+            "ExecFindPartition"
+                | "ExecWithCheckOptions"
+                | "exec_stmt_raise"
+                | "ExecOnConflictUpdate"
+        )
+    )
 }
 
 /// Class 42 contains missing privileges, and unknown columns and operators.
@@ -374,7 +396,11 @@ fn field_error(error: &PostgresError) -> FieldError {
             | SqlState::FEATURE_NOT_SUPPORTED
             | SqlState::LOCK_NOT_AVAILABLE,
         ) => TABLE,
-        Some(SqlState::UNDEFINED_COLUMN | SqlState::GENERATED_ALWAYS) => FIELDS,
+        Some(
+            SqlState::UNDEFINED_COLUMN | SqlState::UNDEFINED_FUNCTION | SqlState::GENERATED_ALWAYS,
+        ) => FIELDS,
+        // No unique constraint has these columns.
+        Some(SqlState::INVALID_COLUMN_REFERENCE) => update::KEY,
         Some(_) | None => HOST,
     };
     FieldError { field: field.into(), reason: error.to_string() }

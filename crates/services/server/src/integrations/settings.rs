@@ -63,6 +63,9 @@ impl IntegrationSettings {
             "KAFKA_SOURCE" => 10_000,
             _ => 500,
         };
+        // Several publishers and topics can update one row, so they must not overtake each other.
+        let updates_rows = configuration["clientConfiguration"]["updateKey"].get(0).is_some();
+        let requests = if updates_rows { 1 } else { 4 };
         let mut reader = SettingsReader { configuration, errors: Vec::new() };
         for (section, _) in SECTIONS {
             reader.check_section(section);
@@ -72,7 +75,7 @@ impl IntegrationSettings {
             batch_messages: reader.number("batch.maxMessages", batch_messages, 1..=10_000) as usize,
             batch_bytes: reader.number("batch.maxBytes", MIB, 1..=64 * MIB) as usize,
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
-            parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
+            parallel_requests: reader.number("parallelRequests", requests, 1..=64) as usize,
             orders_by_publisher: !matches!(kind, "MQTT" | "REPUBLISH"),
             is_sequential: kind == "MQTT",
             is_source: is_source(kind),
@@ -250,6 +253,16 @@ mod tests {
     fn batches_for_kafka_are_larger_by_default() {
         let settings = IntegrationSettings::read("KAFKA", &json!({ "topicFilters": ["a"] }));
         assert_eq!(settings.expect("the settings are valid").batch_messages, 2000);
+    }
+
+    #[test]
+    fn updates_of_rows_are_not_sent_in_parallel_by_default() {
+        for (key, requests) in [(json!(["device"]), 1), (json!([]), 4)] {
+            let configuration =
+                json!({ "topicFilters": ["a"], "clientConfiguration": { "updateKey": key } });
+            let settings = IntegrationSettings::read("POSTGRESQL", &configuration);
+            assert_eq!(settings.expect("the settings are valid").parallel_requests, requests);
+        }
     }
 
     #[test]

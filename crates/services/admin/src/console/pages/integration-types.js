@@ -65,15 +65,15 @@ const content = (onlyPayload) => [
     { choices: [['AUTO', 'as JSON, text or base64'], ['JSON', 'as JSON'], ['TEXT', 'as text'], ['BINARY', 'as base64']] }),
 ];
 
-/** @type {(batchSize: number) => Setting[]} */
-const limits = (batchSize) => [
+/** @type {(batchSize: number, requests?: number | string) => Setting[]} */
+const limits = (batchSize, requests = 4) => [
   common('retention.maxBytes', 'Largest backlog (MiB)', { ...number(1024), unit: 2 ** 20 }),
   common('retention.maxAgeMs', 'Longest wait (hours)',
     { ...number(168), unit: 3_600_000, hint: 'Beyond either limit, the oldest messages are lost.' }),
   common('batch.maxMessages', 'Messages per batch', number(batchSize)),
   common('batch.maxBytes', 'Batch size (KiB)', { ...number(1024), unit: 1024 }),
   common('batch.maxWaitMs', 'Wait for a full batch (ms)', number(0)),
-  common('parallelRequests', 'Parallel requests', number(4)),
+  common('parallelRequests', 'Parallel requests', number(requests)),
 ];
 
 /**
@@ -275,7 +275,21 @@ export const TYPES = {
       client('table', 'Table', required('measurements', 'The table must exist.')),
       common('fields', 'Columns', pairs('column', 'Values are expressions, such as payload.temperature, levels[1] or id.')),
     ],
-    sections: { 'Client events': [EVENTS], Certificates: CERTIFICATES, Filter: [CONDITION], 'Backlog and batches': limits(500) },
+    sections: {
+      'Client events': [EVENTS],
+      'Update rows': [
+        client('updateKey', 'Key columns', {
+          kind: 'lines',
+          optional: true,
+          hint: 'One per line. A message replaces the row with its key. If empty, a different row with that key is a dead letter.',
+        }),
+        client('updateOrder', 'Column for the order',
+          { hint: 'A lower value never replaces a higher one. If empty, it is the column with the expression time or ts.' }),
+      ],
+      Certificates: CERTIFICATES,
+      Filter: [CONDITION],
+      'Backlog and batches': limits(500, '4, or 1 for updates'),
+    },
   },
   FILE: {
     title: 'Files',
