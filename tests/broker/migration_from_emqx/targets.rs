@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use sluice_harness::databases::{DatabaseServer, Kind, PASSWORD, USER};
 use sluice_harness::http_service::HttpService;
 use sluice_harness::support::{Client, Connect, Start};
+use sluice_migration::Import;
 use sluice_migration::emqx::translate_config;
 
 use super::{CONFIG, Moved, login, stops};
@@ -83,7 +84,8 @@ fn a_rule_keeps_forwarding_to_another_broker() {
 fn a_rule_keeps_filling_its_table() {
     let server = DatabaseServer::start(Kind::Postgresql);
     server.run(&format!(
-        r#"CREATE TABLE readings ("Device" text, celsius real, arrived timestamptz, raw jsonb);
+        r#"CREATE TABLE readings ("Device" text UNIQUE, celsius real, arrived timestamptz, raw jsonb);
+           INSERT INTO readings VALUES ('root', 0, '2020-01-01', NULL);
            GRANT ALL ON readings TO {USER};"#
     ));
     let connector = format!(
@@ -92,13 +94,69 @@ fn a_rule_keeps_filling_its_table() {
         server.database()
     );
     let sql = r#"INSERT INTO Readings ("Device", Celsius, arrived, raw)
-        VALUES (${clientid}, ${payload.c}, TO_TIMESTAMP((${timestamp} :: bigint)/1000), ${payload}::jsonb);"#;
+        VALUES (${clientid}, ${payload.c}, TO_TIMESTAMP((${timestamp} :: bigint)/1000), ${payload}::jsonb)
+        ON CONFLICT ("Device") DO UPDATE
+        SET celsius = EXCLUDED.celsius, arrived = EXCLUDED.arrived, raw = EXCLUDED.raw;"#;
     let config = with_target("SELECT * FROM t", "pgsql", &connector, &format!("sql = {sql:?}"));
     let Moved { broker, .. } = &Moved::from(&config, &[]);
     Client::connect(broker, &login("root")).publish("t", r#"{"c": 21.5}"#, 1);
     let query = r#"SELECT concat("Device", ' ', celsius, ' ', raw->'c') FROM readings
                    WHERE arrived BETWEEN now() - interval '1 hour' AND now();"#;
     broker.eventually("the table has the row", |_| server.run(query).contains("root 21.5 21.5"));
+}
+
+fn with_conflict_clause(clause: &str) -> Import {
+    let sql = format!(
+        r#"INSERT INTO s.t AS t ("Id", v, at)
+           VALUES (${{clientid}}, ${{qos}}, TO_TIMESTAMP(${{timestamp}})) ON CONFLICT {clause};"#
+    );
+    let config = with_target("SELECT * FROM t", "pgsql", "server = db", &format!("sql = {sql:?}"));
+    translate_config(&config).unwrap()
+}
+
+#[test]
+fn a_statement_that_updates_rows_keeps_its_key_and_order() {
+    let update = r#"("Id") DO UPDATE SET v = EXCLUDED.v, at = excluded.At"#;
+    for (clause, expected) in [
+        ("DO NOTHING".to_owned(), json!([null, null, null])),
+        ("(v) do nothing".to_owned(), json!([null, null, null])),
+        (update.to_owned(), json!([["Id"], null, null])),
+        (format!("{update}, seen = now()"), json!([["Id"], null, "time"])),
+        (format!("{update} WHERE t.v <= EXCLUDED.v"), json!([["Id"], "v", null])),
+        (format!("{update} WHERE EXCLUDED.at > t.at"), json!([["Id"], "at", null])),
+        (
+            r#"("Id", v) DO UPDATE SET v=${qos}, at=NOW()"#.to_owned(),
+            json!([["Id", "v"], null, null]),
+        ),
+    ] {
+        let import = with_conflict_clause(&clause);
+        assert_eq!(import.integrations.len(), 1, "{clause}: {:?}", import.stops);
+        let configuration = &import.integrations[0].configuration;
+        let (client, fields) = (&configuration["clientConfiguration"], &configuration["fields"]);
+        let found = json!([client["updateKey"], client["updateOrder"], fields["seen"]]);
+        assert_eq!(found, expected, "{clause}");
+        assert_eq!(json!([client["table"], fields["at"]]), json!(["s.t", "ts"]), "{clause}");
+    }
+}
+
+#[test]
+fn an_update_that_would_store_something_else_is_left_out() {
+    let update = r#"("Id") DO UPDATE SET at = EXCLUDED.at"#;
+    for (clause, reason) in [
+        (update.to_owned(), "keeps the column v"),
+        (format!("{update}, v = t.v + 1"), "only ON CONFLICT"),
+        (format!("{update}, v = EXCLUDED.v + 1"), "only ON CONFLICT"),
+        (format!("{update}, v = ${{topic}}"), "only ON CONFLICT"),
+        (format!("{update}, v = ${{qos}} WHERE t.v > EXCLUDED.v"), "only ON CONFLICT"),
+        (format!("{update}, v = ${{qos}} WHERE t.v <> EXCLUDED.v"), "only ON CONFLICT"),
+        (format!("{update}, v = ${{qos}} WHERE t.ok AND t.v < EXCLUDED.v"), "only ON CONFLICT"),
+        (format!("{update}, v = ${{qos}} WHERE t.n < EXCLUDED.n"), "needs the column n"),
+        ("ON CONSTRAINT c DO UPDATE SET v = EXCLUDED.v".to_owned(), "only ON CONFLICT"),
+    ] {
+        let import = with_conflict_clause(&clause);
+        assert!(import.integrations.is_empty(), "{clause}");
+        assert!(import.stops.concat().contains(reason), "{clause}: {:?}", import.stops);
+    }
 }
 
 #[test]
@@ -129,12 +187,6 @@ fn an_action_that_would_send_something_else_is_left_out() {
         ("mqtt", r#"username = a, password = "file://pw""#, "", "in a file"),
         ("pgsql", "", r#"sql = "UPDATE a SET b = 1""#, "only INSERT"),
         ("pgsql", "", r#"sql = "INSERT INTO a (b) VALUES (${qos} + 1)""#, "only INSERT"),
-        (
-            "pgsql",
-            "",
-            r#"sql = "INSERT INTO a (b) VALUES (${qos}) ON CONFLICT (b) DO UPDATE SET b = (1)""#,
-            "only INSERT",
-        ),
     ] {
         let config = with_target("SELECT * FROM t", kind, connector, parameters);
         let import = translate_config(&config).unwrap();

@@ -13,6 +13,7 @@ mod denial;
 mod entry_keys;
 mod hocon;
 mod http_login;
+mod insert;
 mod lacking;
 mod listeners;
 mod message_rules;

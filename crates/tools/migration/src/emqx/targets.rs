@@ -1,16 +1,13 @@
 //! Translates an action of the rule engine, with its connector, to the target of an integration.
 
-use std::sync::LazyLock;
-
-use regex::Regex;
 use rustix::system::uname;
 use serde_json::{Map, Value, json};
 use sluice_user_files::read_pem;
 
-use super::entry_keys;
 use super::sections::report_section;
 use super::sql::Fields;
 use super::values::{entries, fields, is_enabled, is_set, local_file, millis, text};
+use super::{entry_keys, insert};
 use crate::Import;
 use crate::own_limits::nearest;
 
@@ -94,11 +91,11 @@ impl<'a> Action<'a> {
             }
             _ => {
                 let sql = parameters["sql"].as_str().unwrap_or(DEFAULT_INSERT);
-                let (table, columns) = insert(sql, selected)?;
+                let (mut settings, columns) = insert::translate(sql, selected)?;
                 let (host, port) = host_and_port(text(&connector["server"]), 5432)?;
-                let database = &connector["database"];
-                let settings =
-                    json!({ "host": host, "port": port, "database": database, "table": table });
+                settings["host"] = host.into();
+                settings["port"] = port.into();
+                settings["database"] = connector["database"].clone();
                 (settings, Content::Columns(columns))
             }
         };
@@ -362,39 +359,4 @@ pub(super) fn bridge_connection(
         "keepAliveSec": seconds, "cleanSession": connector["clean_start"] != "false",
         "tryPrivate": connector["bridge_mode"] == "true", "syncRetained": false,
     }))
-}
-
-/// Reads `INSERT INTO table (column, …) VALUES (${field}, …)`, and returns the table and the
-/// expressions. PostgreSQL converts each value to its column's type, so casts are left out.
-fn insert(sql: &str, selected: &Fields) -> Result<(String, Value), String> {
-    static PATTERNS: LazyLock<[Regex; 3]> = LazyLock::new(|| {
-        let statement = concat!(
-            r#"(?is)^\s*insert\s+into\s+([\w."]+)\s*\(([\w\s,"]+)\)\s*values\s*\((.*)\)"#,
-            r"(?:\s*on\s+conflict\s+do\s+nothing)?[\s;]*$"
-        );
-        let plain = r"^\$\{([\w.]+)\}(?:::\w+)?$";
-        let time = r"(?i)^to_timestamp\(\(?\$\{([\w.]+)\}(?:::\w+)?\)?(?:/1000(?:\.0)?)?\)$";
-        [statement, plain, time].map(|pattern| Regex::new(pattern).expect("it is valid"))
-    });
-    let [statement, values @ ..] = &*PATTERNS;
-    let unsupported = "only INSERT INTO table (columns) VALUES (placeholders) can be translated";
-    let (_, [table, columns, list]) = statement.captures(sql).ok_or(unsupported)?.extract();
-    if columns.split(',').count() != list.split(',').count() {
-        return Err(unsupported.into());
-    }
-    let identifier = |name: &str| match name.trim().strip_prefix('"') {
-        Some(quoted) => quoted.trim_end_matches('"').to_owned(),
-        None => name.trim().to_lowercase(),
-    };
-    let mut expressions = json!({});
-    for (column, value) in columns.split(',').zip(list.split(',')) {
-        let value: String = value.split_whitespace().collect();
-        let found = values.iter().find_map(|pattern| pattern.captures(&value));
-        expressions[identifier(column)] = match found {
-            Some(found) => selected.placeholder(&found[1])?.into(),
-            None if value.eq_ignore_ascii_case("now()") => "time".into(),
-            None => return Err(unsupported.into()),
-        };
-    }
-    Ok((table.split('.').map(identifier).collect::<Vec<_>>().join("."), expressions))
 }
