@@ -1,9 +1,12 @@
-//! Inserts messages into a table of PostgreSQL or TimescaleDB.
+//! Writes messages to a table of PostgreSQL or TimescaleDB.
 //!
 //! All rows of a batch are passed to a single statement as one JSON parameter. PostgreSQL converts
 //! the values to the types of the columns.
 
 mod columns;
+mod repeats;
+mod sql;
+mod update;
 
 use std::time::Duration;
 
@@ -19,6 +22,9 @@ use tokio_postgres::types::{Oid, Type};
 use tokio_postgres::{Client, Config, NoTls, Row};
 
 use self::columns::ColumnType;
+use self::repeats::{KEY_QUERY, Key, key_parameter};
+use self::sql::{converted_rows, insert_statement, quote_table, types_statement};
+use self::update::Update;
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, CREDENTIALS, Credentials};
@@ -33,6 +39,9 @@ const HOST: &str = "clientConfiguration.host";
 const DATABASE: &str = "clientConfiguration.database";
 const TABLE: &str = "clientConfiguration.table";
 const FIELDS: &str = "fields";
+
+const CANNOT_COMPARE: &str = "the key is taken, and Sluice cannot tell whether by the same row; \
+                              that needs the privilege SELECT, or the message ID in the key";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_mins(1);
@@ -55,6 +64,7 @@ pub(crate) struct PostgresqlTarget {
     config: Config,
     format: Format,
     table: String,
+    update: Option<Update>,
     statement: String,
     /// Converts the rows as `statement` does, but does not insert them.
     conversion: String,
@@ -136,6 +146,11 @@ impl PostgresqlTarget {
                 format!("expected an expression for each column (without *), such as {example}"),
             );
         }
+        let update = Update::read(settings, &format);
+        let statement = match &update {
+            Some(update) => update.statement(table, &format),
+            None => insert_statement(table, format.field_names()),
+        };
         let tls =
             has_tls.then(|| credentials::value_or_report(settings, HOST, credentials.tls.load()));
         let mut config = Config::new();
@@ -151,7 +166,8 @@ impl PostgresqlTarget {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
             table: table.to_owned(),
-            statement: insert_statement(table, format.field_names()),
+            update,
+            statement,
             conversion: format!("SELECT count(*) FROM {}", converted_rows(table)),
             format,
             column_types: Mutex::default(),
@@ -172,7 +188,10 @@ impl PostgresqlTarget {
         for (index, (name, expression)) in self.format.fields().iter().enumerate() {
             let value =
                 expression.output(context).map_err(|reason| format!("fields.{name}: {reason}"))?;
-            let payload = expression.is_payload().then_some(&context.message.payload[..]);
+            if value.is_null() && self.update.as_ref().is_some_and(|it| it.requires(name)) {
+                return Err(format!("fields.{name}: the value is missing, but updates need it"));
+            }
+            let payload = expression.is_variable("payload").then_some(&context.message.payload[..]);
             let column = types.get(index).unwrap_or(&ColumnType::Other);
             row.insert(name.clone(), column.adapt(value, payload));
         }
@@ -205,8 +224,11 @@ impl PostgresqlTarget {
             self.idle.lock().clear();
             return Err(PostgresError::Timeout(TRANSACTION_TIMEOUT));
         };
-        let is_reusable =
-            result.as_ref().err().is_none_or(|error| is_rejection(error) || is_suspect(error));
+        let is_reusable = result.as_ref().err().is_none_or(|error| {
+            // A user who may only insert is refused each comparison.
+            let is_denied = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+            is_rejection(error) || is_suspect(error) || is_denied
+        });
         if is_reusable {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
@@ -241,7 +263,19 @@ impl PostgresqlTarget {
         let rows: Vec<&[u8]> = items.iter().map(|item| item.content.as_slice()).collect();
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;
-        match self.execute(&self.statement, &rows).await {
+        let mut written = self.execute(&self.statement, &rows).await;
+        if self.update.is_none()
+            && let Err(PostgresError::Postgres(error)) = &written
+            && let Some(key) = key_parameter(error, &self.table, &self.format)
+        {
+            written = self.insert_without_repeats(&key, &rows, items.len()).await;
+            if let Err(PostgresError::Postgres(error)) = &written
+                && is_refused_statement(error)
+            {
+                return Err(Failure::Rejected(format!("{CANNOT_COMPARE}: {}", describe(error))));
+            }
+        }
+        match written {
             Ok(_) => Ok(()),
             Err(PostgresError::Postgres(error)) => {
                 if is_rejection(&error) || self.is_conversion_error(&error, &rows).await {
@@ -256,7 +290,22 @@ impl PostgresqlTarget {
         }
     }
 
-    /// Finds columns and constraints that would make the table refuse every row.
+    /// `key` is the parameter of [`KEY_QUERY`].
+    async fn insert_without_repeats(
+        &self,
+        key: &str,
+        rows: &str,
+        row_count: usize,
+    ) -> Result<Vec<Row>, PostgresError> {
+        let found = self.execute(KEY_QUERY, key).await?;
+        let statement = match found.first() {
+            Some(row) => Key::read(row)?.retry_statement(&self.table, &self.format, row_count),
+            None => self.statement.clone(),
+        };
+        self.execute(&statement, rows).await
+    }
+
+    /// Finds columns and constraints that would make the table refuse every row, or every repeat.
     async fn check_table(&self) -> Vec<FieldError> {
         let columns: Vec<_> = self.format.field_names().collect();
         let target = json!({ "table": quote_table(&self.table), "columns": columns });
@@ -284,36 +333,6 @@ impl PostgresqlTarget {
     }
 }
 
-/// Rows that violate a unique constraint are skipped, because messages can be sent twice.
-fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
-    let rows = converted_rows(table);
-    let table = quote_table(table);
-    let columns = columns.map(quote).collect::<Vec<_>>().join(", ");
-    format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM {rows} ON CONFLICT DO NOTHING")
-}
-
-/// Selects the types of the columns. Unlike the system catalogs, this needs no privilege.
-fn types_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
-    // COALESCE turns a domain into its base type.
-    let type_of = |column| format!("pg_typeof(COALESCE({}, NULL))", quote(column));
-    let types = columns.map(type_of).collect::<Vec<_>>().join(", ");
-    let rows = converted_rows(table);
-    format!("SELECT ARRAY[{types}]::oid[] FROM (SELECT) AS one LEFT JOIN {rows} ON true")
-}
-
-/// The SQL that converts the JSON parameter to rows of the table.
-fn converted_rows(table: &str) -> String {
-    format!("json_populate_recordset(NULL::{}, $1::text::json)", quote_table(table))
-}
-
-fn quote_table(table: &str) -> String {
-    table.split('.').map(quote).collect::<Vec<_>>().join(".")
-}
-
-fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 /// Whether the error itself shows that the values of a row have caused it. For ambiguous errors,
 /// see [`PostgresqlTarget::is_conversion_error`].
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
@@ -338,9 +357,23 @@ fn is_rejection(error: &tokio_postgres::Error) -> bool {
 
 /// Whether the error may affect only some rows, although an operator can repair its cause.
 fn is_suspect(error: &tokio_postgres::Error) -> bool {
-    // A missing partition, row-level security, and a trigger's own error code.
+    // A missing partition, row-level security, a trigger's own error code, and two rows to which a
+    // trigger has given one key.
     let routine = error.as_db_error().and_then(|error| error.routine());
-    matches!(routine, Some("ExecFindPartition" | "ExecWithCheckOptions" | "exec_stmt_raise"))
+    matches!(
+        routine,
+        Some(
+            "ExecFindPartition"
+                | "ExecWithCheckOptions"
+                | "exec_stmt_raise"
+                | "ExecOnConflictUpdate"
+        )
+    )
+}
+
+/// Class 42 contains missing privileges, and unknown columns and operators.
+fn is_refused_statement(error: &tokio_postgres::Error) -> bool {
+    error.code().is_some_and(|state| state.code().starts_with("42"))
 }
 
 fn field_error(error: &PostgresError) -> FieldError {
@@ -363,7 +396,11 @@ fn field_error(error: &PostgresError) -> FieldError {
             | SqlState::FEATURE_NOT_SUPPORTED
             | SqlState::LOCK_NOT_AVAILABLE,
         ) => TABLE,
-        Some(SqlState::UNDEFINED_COLUMN | SqlState::GENERATED_ALWAYS) => FIELDS,
+        Some(
+            SqlState::UNDEFINED_COLUMN | SqlState::UNDEFINED_FUNCTION | SqlState::GENERATED_ALWAYS,
+        ) => FIELDS,
+        // No unique constraint has these columns.
+        Some(SqlState::INVALID_COLUMN_REFERENCE) => update::KEY,
         Some(_) | None => HOST,
     };
     FieldError { field: field.into(), reason: error.to_string() }
@@ -417,5 +454,7 @@ impl Target for PostgresqlTarget {
     }
 }
 
+#[cfg(test)]
+mod key_tests;
 #[cfg(test)]
 mod tests;
