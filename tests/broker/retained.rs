@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use sluice_harness::support::wire::{QOS_1, QOS_2, RETAIN};
+use sluice_harness::support::wire::{DUP, QOS_1, QOS_2, RETAIN};
 use sluice_harness::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, Start, matches, prop, wire,
 };
@@ -627,6 +627,65 @@ fn no_older_value_follows_a_newer_one() {
             scope.spawn(move || read_in_order(broker, reader));
         }
     });
+}
+
+/// Publishes `open` on a topic at QoS 2, with its own packet ID, and sends no PUBREL.
+fn begin_exchange(device: &mut Client, flags: u8, topic: &str, id: u16) {
+    device.send(&wire::publish(device.level, QOS_2 | RETAIN | flags, topic, id, &[], "open"));
+    assert_eq!(device.wait_for_ack(AckKind::Pubrec, id), 0);
+}
+
+fn retained_values(broker: &Broker) -> Vec<String> {
+    broker.settle();
+    let mut reader = client(broker, "reader");
+    reader.subscribe("t/+", 0);
+    let messages = reader.drain_at_least(1, QUIET);
+    let mut values = Vec::from_iter(messages.iter().map(|m| m.topic() + "=" + &m.payload()));
+    values.sort();
+    values
+}
+
+/// RET-18, QOS-1: a duplicate replaces only an older message that its client has repeated before it.
+#[test]
+fn a_repeated_qos_2_message_brings_no_older_value_back() {
+    let topics = [(101, "t/deleted"), (102, "t/other"), (103, "t/own"), (104, "t/repeated")];
+    for level in [Level::V311, Level::V5] {
+        let broker = Broker::start();
+        let connect = Connect::new(level, "device").persistent();
+        let mut device = Client::connect(&broker, &connect);
+        device.retain("t/repeated", "older");
+        for (id, topic) in topics {
+            begin_exchange(&mut device, 0, topic, id);
+        }
+        device.publish_with("t/own", "closed", RETAIN, &[]);
+        device.ping();
+        let mut other = publisher(&broker);
+        other.retain("t/deleted", "");
+        other.retain("t/other", "closed");
+        broker.settle();
+        device.reset();
+
+        let mut device = Client::connect(&broker, &connect);
+        device.publish_with("t/repeated", "older", QOS_1 | RETAIN | DUP, &[]);
+        for (id, topic) in topics {
+            begin_exchange(&mut device, DUP, topic, id);
+        }
+        let expected = ["t/other=closed", "t/own=closed", "t/repeated=open"];
+        assert_eq!(retained_values(&broker), expected, "{level:?}");
+    }
+}
+
+/// RET-18, QOS-1.
+#[test]
+fn a_qos_2_message_that_is_repeated_after_a_crash_replaces_no_newer_value() {
+    let mut broker = Broker::start();
+    let connect = Connect::v5("device").persistent();
+    let mut device = Client::connect(&broker, &connect);
+    begin_exchange(&mut device, 0, "t/door", 1);
+    publisher(&broker).retain("t/door", "closed");
+    broker.kill_and_restart();
+    begin_exchange(&mut Client::connect(&broker, &connect), DUP, "t/door", 1);
+    assert_eq!(retained_values(&broker), ["t/door=closed"]);
 }
 
 /// Subscribes repeatedly. Readers have different QoS, and some have a persistent session.

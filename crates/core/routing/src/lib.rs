@@ -122,6 +122,7 @@ pub use assembly::{LocalRouting, Router, Routing};
 pub use cluster::{ClusterRouting, DecodeSession, RetainedReplay, SessionRoute};
 pub use config::Config;
 pub use dedup::deduplicator::Deduplicator;
+pub use dedup::retained::duplicate_replaces;
 pub use delayed::table::{DelayedMessage, DelayedMessages, DelayedReservation};
 pub use delayed::topic::split_delayed;
 pub use dispatcher::task::Dispatcher;

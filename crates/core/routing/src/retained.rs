@@ -147,6 +147,8 @@ struct PendingTopic {
     growth: RetainedUsage,
     /// The publisher of the first pending message. `growth` counts towards its limits.
     publisher: ClientId,
+    /// The publisher of the last pending message, if that is another one.
+    last_publisher: Option<ClientId>,
 }
 
 impl PendingRetained {
@@ -154,11 +156,13 @@ impl PendingRetained {
     fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored_bytes: Option<u64>) {
         if !self.topics.contains_key(topic) {
             let (growth, publisher) = (RetainedUsage::default(), publisher.clone());
-            let first = PendingTopic { count: 0, max_bytes: 0, growth, publisher };
+            let first =
+                PendingTopic { count: 0, max_bytes: 0, growth, publisher, last_publisher: None };
             self.topics.insert(topic.into(), first);
         }
         let Some(pending) = self.topics.get_mut(topic) else { return };
         pending.count += 1;
+        pending.last_publisher = (pending.publisher != *publisher).then(|| publisher.clone());
         pending.max_bytes = pending.max_bytes.max(bytes);
         self.update_growth(topic, stored_bytes);
     }
@@ -355,6 +359,13 @@ impl RetainedTable {
     pub fn get(&self, topic: &str) -> Option<MessageRef> {
         let value = self.messages.read().get(topic, clock::wall_ms()).cloned()?;
         decode(&value).ok()
+    }
+
+    /// The publisher of the last message for this topic that is admitted, but not in the table yet.
+    pub fn pending_publisher(&self, topic: &str) -> Option<ClientId> {
+        let pending = self.pending.lock();
+        let topic = pending.topics.get(topic)?;
+        Some(topic.last_publisher.as_ref().unwrap_or(&topic.publisher).clone())
     }
 
     /// Like [`Self::get`], but also returns an expired message until its deletion is applied.
@@ -615,6 +626,16 @@ mod tests {
         set("a", "");
         table.abandon("c");
         assert!(admit("d", 5));
+    }
+
+    #[test]
+    fn the_last_pending_publisher_is_known() {
+        let table = RetainedTable::new(None, None);
+        assert_eq!(table.pending_publisher("t"), None);
+        for client in ["p", "q", "p"].map(ClientId::new) {
+            assert!(table.admit(&client, "t", 1));
+            assert_eq!(table.pending_publisher("t"), Some(client));
+        }
     }
 
     /// MEM-8: a publisher cannot exceed its limits by sending many messages at once.

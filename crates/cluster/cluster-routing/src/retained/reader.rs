@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sluice_cluster_control::{Control, RetainedRows};
 use sluice_cluster_services::{Bounds, LogId, Read, SavedRow};
+use sluice_routing::duplicate_replaces;
 use sluice_storage::{
     LogOffset, MessageKind, MessageRef, Position, Row, StorageError, Table, TableObserver,
     retained_row,
@@ -121,15 +122,14 @@ impl RetainedReader {
     }
 
     /// A QoS 0 message can arrive after its connection's Will, or after a message of the client's
-    /// next connection. A QoS 2 duplicate can follow the retransmission of an older QoS 1 message,
-    /// which it must replace again.
+    /// next connection. If a QoS 2 duplicate finds no value, its first copy has been deleted.
     fn replaces_current(&self, message: &MessageRef, is_duplicate: bool) -> bool {
         let Some(current) = self.log.table().get_including_expired(message.view().topic) else {
-            return true;
+            return !is_duplicate;
         };
         let (new, old) = (message.batch().publisher(), current.batch().publisher());
         if is_duplicate {
-            return new.client_id == old.client_id && current.view() != message.view();
+            return duplicate_replaces(&current, &new.client_id, &message.view());
         }
         let is_own_will = new == old && current.view().kind == MessageKind::Will;
         // The epochs of restored values come from another log, and can be arbitrarily high.

@@ -86,7 +86,14 @@ impl InboundState {
 #[derive(Debug, Default)]
 pub(crate) struct OpenExchanges(Option<Box<ExchangesById>>);
 
-type ExchangesById = HashMap<PacketId, ExchangeState, ahash::RandomState>;
+type ExchangesById = HashMap<PacketId, Exchange, ahash::RandomState>;
+
+#[derive(Debug)]
+struct Exchange {
+    state: ExchangeState,
+    /// A start has found its PUBLISH in the log, and its state has not changed since.
+    is_recovered: bool,
+}
 
 /// A hash map up to this capacity stays allocated when it becomes empty, because a busy publisher
 /// needs it again at once.
@@ -94,11 +101,21 @@ const MAX_KEPT_CAPACITY: usize = 256;
 
 impl OpenExchanges {
     pub(crate) fn get(&self, id: PacketId) -> Option<ExchangeState> {
-        self.0.as_ref()?.get(&id).copied()
+        Some(self.0.as_ref()?.get(&id)?.state)
     }
 
     pub(crate) fn set(&mut self, id: PacketId, state: ExchangeState) {
-        self.0.get_or_insert_default().insert(id, state);
+        self.0.get_or_insert_default().insert(id, Exchange { state, is_recovered: false });
+    }
+
+    /// Opens an exchange whose PUBLISH a start has found in the log.
+    pub(crate) fn recover(&mut self, id: PacketId) {
+        let exchange = Exchange { state: ExchangeState::InDoubt, is_recovered: true };
+        self.0.get_or_insert_default().insert(id, exchange);
+    }
+
+    pub(crate) fn is_recovered(&self, id: PacketId) -> bool {
+        self.0.as_ref().and_then(|ids| ids.get(&id)).is_some_and(|it| it.is_recovered)
     }
 
     pub(crate) fn remove(&mut self, id: PacketId) {
@@ -138,8 +155,8 @@ impl OpenExchanges {
 
     /// Records that a PUBREL was not stored, so that the next attempt is appended to the log.
     pub(crate) fn reopen(&mut self, id: PacketId) {
-        if let Some(state) = self.0.as_mut().and_then(|ids| ids.get_mut(&id)) {
-            *state = ExchangeState::Received;
+        if self.get(id).is_some() {
+            self.set(id, ExchangeState::Received);
         }
     }
 

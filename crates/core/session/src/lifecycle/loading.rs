@@ -11,7 +11,6 @@ use sluice_storage::{Position, Row, StorageError, Table, TableStore};
 use tokio::time::{Instant, sleep_until};
 
 use super::transitions::Lifecycle;
-use crate::client::inbound_state::ExchangeState;
 use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::state::registry::{Registry, all_clients};
@@ -163,8 +162,8 @@ impl Loader {
             let Some(session) = locked.session() else { continue };
             for id in dedup.open_exchanges_of(&client_id, session.incarnation) {
                 // The message is in the log, but if it has the RETAIN flag, its table row may be
-                // missing. In the state `InDoubt`, a repeated PUBLISH is stored again.
-                session.inbound_state.exchanges().set(id, ExchangeState::InDoubt);
+                // missing. In the state `InDoubt`, a repeated PUBLISH can be stored again.
+                session.inbound_state.exchanges().recover(id);
                 restored.insert(session.incarnation);
             }
         }

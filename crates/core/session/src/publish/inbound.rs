@@ -26,6 +26,7 @@ use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 use super::ack_window::{AckWindow, Append, PendingTotals};
 use super::current_read::{BatchSize, CurrentRead, FinishedBatch};
 use super::delayed::Delay;
+use super::duplicate::is_needless;
 use super::fan_out::FanOut;
 use super::flow::FlowControl;
 use super::gate::{Admission, Load, Ticket};
@@ -340,7 +341,7 @@ impl Inbound {
         let exchange = qos2_id(publish).and_then(|id| self.exchange_state(id));
         if let Some(id) = publish.packet_id {
             if let Some(state) = exchange
-                && self.record_repeat(id, state, publish.retain) == DuplicateAction::Skip
+                && self.record_repeat(id, state, &view_of(topic, publish)) == DuplicateAction::Skip
             {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -428,13 +429,20 @@ impl Inbound {
         &mut self,
         id: PacketId,
         state: ExchangeState,
-        retain: bool,
+        message: &MessageView<'_>,
     ) -> DuplicateAction {
         // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
         // that case, the client may have just resent an earlier QoS 1 message, which replaced the
         // retained message with an older value. Storing the duplicate restores the newer value.
         let is_stored = matches!(state, ExchangeState::Received | ExchangeState::Releasing);
-        if is_stored && !retain {
+        if is_stored && !message.retain {
+            return DuplicateAction::Skip;
+        }
+        let (table, exchange) = (&self.shared.retained, (&self.publisher.client_id, id));
+        if message.retain
+            && self.shared.log.retaining().is_none()
+            && is_needless(table, &self.conn.inbound_state, exchange, message, is_stored)
+        {
             return DuplicateAction::Skip;
         }
         let is_first_repeat = self.repeated_ids.get_or_insert_default().insert(id);

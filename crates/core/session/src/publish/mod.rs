@@ -7,6 +7,7 @@
 //! * `ack_window`: acknowledges messages once they are stored
 //! * `rules`: decides the topic, the time and the properties of a message
 //! * `sparkplug`, `delayed`: what births and delayed messages store outside their batch
+//! * `duplicate`: whether a repeated QoS 2 message is retained again
 //! * `refusal`: why a message is refused
 //! * `service`: asks the topic service about a message
 //! * `current_read`: what one socket read has to store and to acknowledge
@@ -20,6 +21,7 @@ mod current_read;
 mod delayed;
 pub(crate) mod delayed_access;
 pub(crate) mod delayed_scheduler;
+mod duplicate;
 mod fan_out;
 pub(crate) mod flow;
 pub(crate) mod gate;

@@ -188,9 +188,9 @@ async fn refused_messages_with_a_topic_alias_do_not_block_other_tasks() {
     assert!(turns >= batches / 4, "this task ran only {turns} times");
 }
 
-/// QOS-1: a repeated QoS 2 message is stored again if it has the RETAIN flag (see `record_repeat`).
-/// Rate limits do not apply to repeats, so each connection stores only one. Otherwise, a client
-/// could fill the log with them.
+/// QOS-1: a repeated QoS 2 message with the RETAIN flag is stored again after a QoS 1 message of its
+/// client (see `record_repeat`). Rate limits do not apply to repeats, so each connection stores only
+/// one. Otherwise, a client could fill the log with them.
 #[tokio::test(start_paused = true)]
 async fn a_repeated_retained_message_is_stored_once_per_connection() {
     let sizes = Arc::new(Mutex::new(Vec::new()));
@@ -199,10 +199,16 @@ async fn a_repeated_retained_message_is_stored_once_per_connection() {
     let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
         Arc::new(RecordingLog { log, sizes: seen })
     });
-    // `expected` is a running total: the original, plus one repeat per connection.
-    for expected in [2, 3] {
+    let mut first = node.connect(5, b'p').await;
+    first.send(PUBLISH_QOS2 | RETAIN, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    first.expect(PUBREC).await;
+    // `expected` is a running total: the original, plus two QoS 1 messages and one repeat per
+    // connection.
+    for expected in [4, 7] {
         let mut client = node.connect(5, b'p').await;
         for _ in 0..2 {
+            client.send(PUBLISH_QOS1 | RETAIN, &[0, 1, b't', 0, 2, 0, b'o']).await;
+            client.expect(PUBACK).await;
             for _ in 0..5 {
                 client.send(PUBLISH_QOS2 | RETAIN, &[0, 1, b't', 0, 1, 0, b'm']).await;
             }
