@@ -1150,7 +1150,7 @@ fn a_bridge_unsubscribes_from_filters_that_were_removed() {
     let operator = Operator::login(&broker);
     let port = remote.address().port();
     let path = create(&operator, &receiving_bridge(port, &["in/#", "in/a"]));
-    expect_subscriptions(&["in/#", "in/a"]);
+    expect_subscriptions(&["in/#"]);
     for filters in [&["in/b"][..], &["in/a", "in/b"]] {
         let mut draft = receiving_bridge(port, filters);
         draft["id"] = operator.get(&path).ok()["id"].clone();

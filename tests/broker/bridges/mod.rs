@@ -7,6 +7,7 @@ mod dollar_topics;
 mod imported;
 mod order;
 mod outage;
+mod repeats;
 mod reshaping;
 mod retained;
 mod setup;

@@ -48,6 +48,7 @@ pub(super) struct Terms {
     pub(super) max_packet_bytes: usize,
     pub(super) max_qos: QoS,
     pub(super) retain_available: bool,
+    pub(super) has_subscription_ids: bool,
 }
 
 impl Terms {
@@ -70,6 +71,7 @@ impl Terms {
             max_packet_bytes: granted.maximum_packet_size.map_or(usize::MAX, |max| max as usize),
             max_qos: granted.maximum_qos.unwrap_or(QoS::ExactlyOnce),
             retain_available: granted.retain_available.unwrap_or(true),
+            has_subscription_ids: is_v5 && granted.subscription_ids_available.unwrap_or(true),
         }
     }
 

@@ -5,7 +5,7 @@
 //! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
-//! | `receiver`, `subscriber`, `crossings` | receiving, on the sender's connection or on a second one |
+//! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
 
 mod check;
@@ -18,6 +18,7 @@ mod error;
 mod inbound;
 mod notices;
 mod outage;
+mod overlaps;
 mod pacer;
 mod reader;
 mod receiver;

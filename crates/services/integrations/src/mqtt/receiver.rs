@@ -19,6 +19,7 @@ use super::echoes::Echoes;
 use super::error::BridgeError;
 use super::inbound::{Inbound, unchanged};
 use super::notices::{Notices, Subject};
+use super::overlaps::Copies;
 use super::reader::{Incoming, Reader};
 use super::remote::RemoteBroker;
 use super::replacements::Replacements;
@@ -63,6 +64,14 @@ struct PendingAck {
     ack: Option<(AckKind, PacketId)>,
 }
 
+/// What the receiver knows about the messages of one connection.
+struct Link<'a> {
+    inbox: &'a dyn Inbox,
+    replay: Replay,
+    replacements: Replacements<'a>,
+    copies: Copies,
+}
+
 impl Receiver {
     pub(super) fn new(
         broker: &Arc<RemoteBroker>,
@@ -99,20 +108,24 @@ impl Receiver {
         if !connection.terms().session_present || previous.address != reader.address {
             *previous = PreviousConnection { address: reader.address, ..Default::default() };
         }
-        let replay = Replay::default();
-        let replacements = Replacements::new(&self.client_id, &self.notices);
-        let wanted_replay = (!previous.was_overloaded).then_some(&replay);
+        let link = Link {
+            inbox,
+            replay: Replay::default(),
+            replacements: Replacements::new(&self.client_id, &self.notices),
+            copies: Copies::default(),
+        };
+        let wanted_replay = (!previous.was_overloaded).then_some(&link.replay);
         // Only the reading side ends this function, so that it can finish storing its messages.
         let subscribe = async {
             let subscribed =
                 self.subscriber.run(&connection, inbox, removed_filters, wanted_replay);
             match subscribed.await {
-                Ok(()) => replacements.end(),
+                Ok(()) => link.replacements.end(),
                 Err(error) => connection.fail(error),
             }
             std::future::pending().await
         };
-        let read = self.read(&mut reader, inbox, &mut previous.unreleased, &replay, &replacements);
+        let read = self.read(&mut reader, &link, &mut previous.unreleased);
         let Err(error) = tokio::select! {
             biased;
             never = subscribe => never,
@@ -126,11 +139,10 @@ impl Receiver {
     async fn read(
         &self,
         reader: &mut Reader,
-        inbox: &dyn Inbox,
+        link: &Link<'_>,
         saved_ids: &mut HashSet<PacketId>,
-        replay: &Replay,
-        replacements: &Replacements<'_>,
     ) -> Result<Infallible, BridgeError> {
+        let inbox = link.inbox;
         loop {
             // Move the IDs out of `self` until the messages from this read are stored. Cancelling
             // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
@@ -146,7 +158,7 @@ impl Receiver {
                     return ControlFlow::Break(());
                 }
                 let PendingAck { message, ack } =
-                    self.handle(packet, &mut unreleased, inbox, &messages, replay, replacements);
+                    self.handle(packet, &mut unreleased, link, &messages);
                 let has_message = matches!(message, Ok(Some(_)));
                 match message {
                     Ok(message) => messages.extend(message),
@@ -192,17 +204,17 @@ impl Receiver {
         &self,
         packet: Incoming<'_>,
         unreleased: &mut HashSet<PacketId>,
-        inbox: &dyn Inbox,
+        link: &Link<'_>,
         unstored: &[ReceivedMessage],
-        replay: &Replay,
-        replacements: &Replacements<'_>,
     ) -> PendingAck {
+        let (inbox, replay, replacements) = (link.inbox, &link.replay, &link.replacements);
         let (message, ack) = match packet {
             Incoming::Publish(publish) => {
                 let is_witness = replay.record(&publish);
                 let qos_2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
-                let is_duplicate =
-                    is_witness || qos_2_id.is_some_and(|id| unreleased.contains(&id));
+                let is_duplicate = link.copies.is_needless(&publish)
+                    || is_witness
+                    || qos_2_id.is_some_and(|id| unreleased.contains(&id));
                 let is_in_replay = publish.retain && !replacements.has_ended();
                 let is_old = publish.retain && self.record_retained(&publish) && is_in_replay;
                 let message = if is_duplicate || is_old {

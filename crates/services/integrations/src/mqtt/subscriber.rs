@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::connection::{Connection, Terms};
 use super::error::BridgeError;
 use super::notices::{Notices, Subject};
+use super::overlaps;
 use super::remote::RemoteBroker;
 use super::replay::{Replay, exchange_queued};
 use super::retained::{Absence, RetainedSync};
@@ -34,6 +35,7 @@ const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Subscriber {
     broker: Arc<RemoteBroker>,
     topics: Arc<Topics>,
+    subscriptions: Vec<Route>,
     sync: Option<Arc<RetainedSync>>,
     notices: Arc<Notices>,
     /// Whether the other broker's session is known to have all subscriptions.
@@ -50,6 +52,7 @@ impl Subscriber {
         Self {
             broker: Arc::clone(broker),
             topics: Arc::clone(topics),
+            subscriptions: overlaps::subscriptions(topics.received()),
             sync,
             notices: Arc::clone(notices),
             is_subscribed: AtomicBool::new(false),
@@ -75,7 +78,7 @@ impl Subscriber {
         } else if self.is_subscribed.load(Ordering::Relaxed) {
             Vec::new()
         } else {
-            let routes = Vec::from_iter(self.topics.received());
+            let routes = Vec::from_iter(&self.subscriptions);
             self.subscribe(connection, &routes, RetainHandling::SendIfNew).await?
         };
         // The accepted subscriptions work meanwhile.
@@ -89,7 +92,8 @@ impl Subscriber {
         inbox.subscribed();
         // Keep the old subscriptions until the new ones are accepted, because they may overlap.
         if terms.may_have_resumed() {
-            unsubscribe(connection, removed_filters).await?;
+            let included = self.unneeded(self.topics.received());
+            unsubscribe(connection, &[removed_filters, included.as_slice()].concat()).await?;
         }
         if let Some((sync, replay)) = sync {
             let is_complete = self.complete_replay(connection, inbox, sync, replay).await?;
@@ -122,11 +126,11 @@ impl Subscriber {
         };
         let requests: Vec<_> = missing.iter().filter_map(|topic| self.narrowed(topic)).collect();
         for group in requests.chunks(FILTERS_PER_PACKET) {
-            let group = Vec::from_iter(group);
+            let routes = Vec::from_iter(group);
             let refused =
-                self.subscribe(connection, &group, RetainHandling::SendAtSubscribe).await?;
+                self.subscribe(connection, &routes, RetainHandling::SendAtSubscribe).await?;
             exchange_queued(connection).await?;
-            self.end_requests(connection, group).await?;
+            unsubscribe(connection, &self.unneeded(group)).await?;
             if !refused.is_empty() {
                 return Ok(false);
             }
@@ -153,7 +157,7 @@ impl Subscriber {
                 .is_empty()
         {
             let repeated = tokio::time::timeout(WITNESS_TIMEOUT, repeated).await;
-            self.end_requests(connection, vec![&request]).await?;
+            unsubscribe(connection, &self.unneeded(std::slice::from_ref(&request))).await?;
             if matches!(repeated, Ok(Ok(()))) {
                 return Ok(Absence::Confirmed);
             }
@@ -163,20 +167,15 @@ impl Subscriber {
 
     /// A subscription that requests the retained message of one topic.
     fn narrowed(&self, topic: &str) -> Option<Route> {
-        let routes = self.topics.received().iter();
+        let routes = self.subscriptions.iter();
         routes.filter_map(|route| route.narrowed_to(topic)).max_by_key(|route| route.qos)
     }
 
-    /// Ends such subscriptions, unless the bridge has the same ones permanently.
-    async fn end_requests(
-        &self,
-        connection: &Connection,
-        mut requests: Vec<&Route>,
-    ) -> Result<(), BridgeError> {
-        let routes = self.topics.received();
-        requests.retain(|request| routes.iter().all(|route| route.filter != request.filter));
-        let temporary: Vec<_> = requests.iter().map(|r| r.filter.as_str().to_owned()).collect();
-        unsubscribe(connection, &temporary).await
+    /// The filters of these routes, except those to which the bridge subscribes permanently.
+    fn unneeded(&self, routes: &[Route]) -> Vec<String> {
+        let filters = routes.iter().map(|route| &route.filter);
+        let unneeded = filters.filter(|it| self.subscriptions.iter().all(|own| own.filter != **it));
+        unneeded.map(|filter| filter.as_str().to_owned()).collect()
     }
 
     /// The replay of a topic that the bridge also sends must follow the bridge's backlog. Otherwise,
@@ -190,7 +189,7 @@ impl Subscriber {
         let now_ms = clock::wall_ms();
         let has_backlog = || inbox.oldest_unsent_ms().is_some_and(|oldest_ms| oldest_ms <= now_ms);
         let must_wait = |route: &&Route| has_backlog() && self.topics.matches_sent(route);
-        let (later, now): (Vec<_>, _) = self.topics.received().iter().partition(must_wait);
+        let (later, now): (Vec<_>, _) = self.subscriptions.iter().partition(must_wait);
         let mut refused = self.subscribe(connection, &now, RetainHandling::SendAtSubscribe).await?;
         if later.is_empty() {
             return Ok(refused);
@@ -295,11 +294,17 @@ pub(super) async fn request<'a>(
         options: SubscriptionOptions {
             retain_as_published: true,
             retain_handling,
+            subscription_id: route.id.filter(|_| connection.terms().has_subscription_ids),
             ..SubscriptionOptions::v3(route.qos.min(max_qos))
         },
     };
     let mut refused = Vec::new();
-    for group in routes.chunks(FILTERS_PER_PACKET) {
+    // A packet has only one Subscription Identifier.
+    let groups: Vec<&[&Route]> = routes
+        .chunk_by(|a, b| a.id == b.id)
+        .flat_map(|run| run.chunks(FILTERS_PER_PACKET))
+        .collect();
+    for group in groups {
         let filters = group.iter().map(filter).collect();
         let packet = |packet_id| {
             Packet::Subscribe(Subscribe { packet_id, user_properties: Vec::new(), filters })

@@ -105,12 +105,15 @@ fn replace_prefix(topic: &str, old: &str, new: &str) -> Option<String> {
 }
 
 /// The messages that match a filter cross the bridge in one direction, with at most this QoS.
+#[derive(Clone)]
 pub(super) struct Route {
     pub(super) filter: TopicFilter,
     pub(super) qos: QoS,
     rename: Rename,
     /// The setting that defines the route.
     pub(super) field: &'static str,
+    /// The Subscription Identifier, if the bridge subscribes to another filter that overlaps.
+    pub(super) id: Option<u32>,
 }
 
 impl Route {
@@ -169,6 +172,7 @@ impl Topics {
                 qos,
                 rename: rename.clone(),
                 field,
+                id: None,
             })
         };
         // The caller of `open` reports the errors in this setting.
@@ -194,7 +198,7 @@ impl Topics {
             let filter = filter.map_err(|_| format!("{text:?} is not a valid topic filter"))?;
             // Received topics do not contain the `$share/<group>/` of their filter.
             let old = old.get(text.len() - filter.plain().len()..).unwrap_or_default();
-            Ok(Route { filter, qos, rename: Rename::prefix(old, new), field: TOPICS })
+            Ok(Route { filter, qos, rename: Rename::prefix(old, new), field: TOPICS, id: None })
         };
         let sent = route(&local_prefix, &remote_prefix)?;
         let received = route(&remote_prefix, &local_prefix)?;
@@ -213,7 +217,7 @@ impl Topics {
         self.state.as_deref()
     }
 
-    /// The subscriptions on the other broker.
+    /// The routes from the other broker.
     pub(super) fn received(&self) -> &[Route] {
         &self.received
     }
