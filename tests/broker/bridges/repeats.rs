@@ -6,7 +6,10 @@ use serde_json::{Value, json};
 use sluice_harness::support::wire::{QOS_1, RETAIN};
 use sluice_harness::support::{Client, Connect, free_port};
 
-use super::setup::{Site, mosquitto};
+use super::setup::{Site, mosquitto, mosquitto_with};
+
+/// The subscription option Retain Handling 2.
+const NO_RETAINED_MESSAGES: u8 = 0x20;
 
 /// The next messages as `topic=payload`, up to the one with the payload `end`.
 fn until_end(client: &mut Client) -> Vec<String> {
@@ -36,5 +39,42 @@ fn overlapping_filters_deliver_once() {
         }
         remote.publish("ready", "end", 1);
         assert_eq!(until_end(&mut local), ["a/b/c=same"; 4], "{version} {filters}");
+    }
+}
+
+/// Mosquitto lets the bridge use only its own topics.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_bridge_sends_only_the_retained_messages_that_differ() {
+    for version in [4, 5] {
+        let (mut site, port) = (Site::start(), free_port());
+        let acl = site.broker.folder().join("acl");
+        std::fs::write(&acl, "topic up/#\ntopic read down/#\n").unwrap();
+        let mosquitto = mosquitto_with(port, &format!("acl_file {}", acl.display()));
+        let mut remote = mosquitto.connect(&Connect::v5("remote"));
+        remote.retain("up/a", "same");
+        remote.retain("up/b", "other");
+        remote.subscribe("up/#", 1 | NO_RETAINED_MESSAGES);
+        let mut local = site.client("local");
+        for (topic, payload) in [("up/a", "same"), ("up/b", "own"), ("up/c", "new")] {
+            local.retain(topic, payload);
+        }
+        let topics = json!([{"pattern": "up/#"}, {"pattern": "down/#", "direction": "in"}]);
+        site.bridge(port, json!({"mqttVersion": version, "topics": topics}));
+        let mut sent = [(); 2].map(|()| remote.recv_and_ack().payload());
+        sent.sort();
+        assert_eq!(sent, ["new", "own"], "{version}");
+        // This follows the retained messages, so all of them are acknowledged.
+        local.publish("up/end", "end", 1);
+        assert_eq!(until_end(&mut remote), [""; 0], "{version}");
+        site.await_count("sent", 1);
+
+        site.pause();
+        remote.retain("up/b", "changed");
+        assert_eq!(remote.recv_and_ack().payload(), "changed");
+        site.resume();
+        assert_eq!(remote.recv_and_ack().payload(), "own", "{version}");
+        local.publish("up/end", "end", 1);
+        assert_eq!(until_end(&mut remote), [""; 0], "{version}");
     }
 }

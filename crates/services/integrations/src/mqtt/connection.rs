@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::error::BridgeError;
+use super::questions::Questions;
 
 /// The timeout for each response from the broker and each write to it.
 pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,7 +97,9 @@ pub(super) struct Connection {
     stream: tokio::sync::Mutex<Option<WriteHalf<Stream>>>,
     last_write: Mutex<Instant>,
     pings: AtomicU64,
-    subscription_requests: AtomicU64,
+    /// Counts SUBSCRIBEs and UNSUBSCRIBEs. It is locked while one awaits its response.
+    subscription_requests: tokio::sync::Mutex<u16>,
+    questions: Questions,
     responses: watch::Sender<Responses>,
     /// Why the connection has ended. Only the first reason is kept.
     error: watch::Sender<Option<BridgeError>>,
@@ -109,7 +112,8 @@ impl Connection {
             stream: Some(stream).into(),
             last_write: Mutex::new(Instant::now()),
             pings: AtomicU64::new(0),
-            subscription_requests: AtomicU64::new(0),
+            subscription_requests: tokio::sync::Mutex::new(0),
+            questions: Questions::default(),
             responses: watch::Sender::new(Responses::default()),
             error: watch::Sender::new(None),
         }
@@ -117,6 +121,10 @@ impl Connection {
 
     pub(super) fn terms(&self) -> &Terms {
         &self.terms
+    }
+
+    pub(super) fn questions(&self) -> &Questions {
+        &self.questions
     }
 
     /// Ends the connection for all its users, without a DISCONNECT.
@@ -202,14 +210,14 @@ impl Connection {
         self.response(|all| (!all.acks.is_empty()).then(|| std::mem::take(&mut all.acks))).await
     }
 
-    /// Sends a SUBSCRIBE or an UNSUBSCRIBE, and returns the reason codes of the response. Only one
-    /// may be in progress.
+    /// Sends a SUBSCRIBE or an UNSUBSCRIBE, and returns the reason codes of the response.
     pub(super) async fn change_subscriptions(
         &self,
         packet: impl FnOnce(PacketId) -> Packet<'static>,
     ) -> Result<Vec<ReasonCode>, BridgeError> {
-        let number = self.subscription_requests.fetch_add(1, Ordering::Relaxed) as u16;
-        let id = FIRST_SUBSCRIPTION_ID + number % (u16::MAX - FIRST_SUBSCRIPTION_ID);
+        let mut number = self.subscription_requests.lock().await;
+        let id = FIRST_SUBSCRIPTION_ID + *number % (u16::MAX - FIRST_SUBSCRIPTION_ID);
+        *number = number.wrapping_add(1);
         let id = PacketId::new(id).expect("the ID is above 0");
         self.write(&[packet(id)]).await?;
         let response = self.response(|all| all.subscription.take_if(|(of, _)| *of == id));

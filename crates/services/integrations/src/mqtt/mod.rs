@@ -6,7 +6,7 @@
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
 //! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
-//! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
+//! | `upkeep`, `state`, `retained`, `lookup`, `questions`, `replay`, `echoes` | the work after each connect |
 
 mod check;
 mod connection;
@@ -16,10 +16,12 @@ mod denials;
 mod echoes;
 mod error;
 mod inbound;
+mod lookup;
 mod notices;
 mod outage;
 mod overlaps;
 mod pacer;
+mod questions;
 mod reader;
 mod receiver;
 mod remote;
@@ -99,8 +101,9 @@ impl MqttTarget {
             settings.flag("clientConfiguration.syncRetained", !broker.service().is_strict());
         // A message that the other broker has lost looks like one that was deleted there.
         let may_delete = settings.flag("clientConfiguration.syncDeletions", false);
-        let sync =
-            syncs.then(|| Arc::new(RetainedSync::new(&topics, &converter, &sender, may_delete)));
+        let sync = syncs.then(|| {
+            Arc::new(RetainedSync::new(&broker, &topics, &converter, &sender, may_delete))
+        });
         let notices = Arc::default();
         let outage = OutagePolicy::read(settings);
         let inbound = Inbound::read(settings, &topics, outage.local());

@@ -140,7 +140,12 @@ impl Reader {
                 Some(publish.ok_or_else(|| BridgeError::Invalid("packet too large".into()))?)
             } else {
                 let packet = codec::decode(&self.buffer[..frame.total], version, Peer::Server)?;
-                take_response(packet, responses)?
+                match packet {
+                    Packet::Publish(publish) if self.connection.questions().answer(&publish) => {
+                        None
+                    }
+                    packet => take_response(packet, responses)?,
+                }
             };
             if incoming.is_some_and(|incoming| handle(incoming).is_break()) {
                 self.to_skip = 0;

@@ -5,26 +5,20 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use parking_lot::Mutex;
 use sluice_mqtt::{TopicFilter, matches};
-use tokio::time::Instant;
 
 use super::conversion::{Converter, Publication, local_retained};
 use super::error::BridgeError;
+use super::lookup::{Disconnects, Lookup};
+use super::remote::RemoteBroker;
 use super::replay::Replay;
-use super::sender::Sender;
+use super::sender::{LockedSender, Sender};
 use super::topics::Topics;
 use crate::{Inbox, Outcome, RetainedMessage};
 
 /// Queued messages can be sent after each group of this many topics.
 const TOPICS_PER_STEP: usize = 100;
-
-/// A broker may close the connection because of a retained message, which each new connection would
-/// send again. So none are sent after this many disconnects within [`DISCONNECT_PERIOD`].
-const MAX_DISCONNECTS: usize = 3;
-const DISCONNECT_PERIOD: Duration = Duration::from_hours(1);
 
 /// What to do with a message that Sluice retains.
 enum Action {
@@ -51,12 +45,14 @@ pub(super) struct RetainedSync {
     converter: Arc<Converter>,
     sender: Arc<Sender>,
     may_delete: bool,
-    /// When connections have ended while they carried retained messages.
-    disconnects: Mutex<Vec<Instant>>,
+    lookup: Lookup,
+    /// The connections that have ended while they carried retained messages.
+    disconnects: Disconnects,
 }
 
 impl RetainedSync {
     pub(super) fn new(
+        broker: &Arc<RemoteBroker>,
         topics: &Arc<Topics>,
         converter: &Arc<Converter>,
         sender: &Arc<Sender>,
@@ -67,12 +63,13 @@ impl RetainedSync {
             converter: Arc::clone(converter),
             sender: Arc::clone(sender),
             may_delete,
-            disconnects: Mutex::default(),
+            lookup: Lookup::new(broker, topics),
+            disconnects: Disconnects::default(),
         }
     }
 
-    /// Sends the retained messages from before `before_ms` whose topics are only sent. Returns a
-    /// notice if that fails.
+    /// Sends the retained messages from before `before_ms` whose topics are only sent, unless the
+    /// other broker has them. Returns a notice if that fails.
     pub(super) async fn send_all(&self, inbox: &dyn Inbox, before_ms: u64) -> Option<String> {
         let decide = |RetainedMessage { message, is_received }: &RetainedMessage| {
             let mut properties = message.user_properties.iter();
@@ -148,7 +145,7 @@ impl RetainedSync {
         let decide = |retained: &RetainedMessage| {
             if retained.message.received_ms < before_ms { decide(retained) } else { Action::Keep }
         };
-        let mut failure = None;
+        let (mut failure, mut timeouts) = (None, 0);
         inbox.wait_for_retained().await;
         'filters: for (index, filter) in filters.iter().enumerate() {
             for mut page in inbox.retained_topics(filter.as_str()) {
@@ -157,7 +154,7 @@ impl RetainedSync {
                     !is_done && self.topics.state() != Some(topic)
                 });
                 for topics in page.chunks(TOPICS_PER_STEP) {
-                    match self.step(inbox, topics, &decide).await {
+                    match self.step(inbox, topics, &decide, &mut timeouts).await {
                         Ok(refusal) => failure = failure.or(refusal),
                         Err(error) => {
                             failure = Some(error.to_string());
@@ -177,6 +174,7 @@ impl RetainedSync {
         inbox: &dyn Inbox,
         topics: &[String],
         decide: &(dyn Fn(&RetainedMessage) -> Action + Sync),
+        timeouts: &mut u8,
     ) -> Result<Option<String>, BridgeError> {
         // Read the messages under the lock. Otherwise, a newer one could be sent before them.
         let mut sender = self.sender.lock().await;
@@ -199,17 +197,34 @@ impl RetainedSync {
         for deletion in deletions {
             deletion.await.error.map(BridgeError::NotStored).map_or(Ok(()), Err)?;
         }
+        Ok(self.send(&mut sender, publications, timeouts).await?.or(refusal))
+    }
+
+    /// Sends those of the publications that differ. Returns the reason if one was refused.
+    async fn send(
+        &self,
+        sender: &mut LockedSender<'_>,
+        mut publications: Vec<Publication>,
+        timeouts: &mut u8,
+    ) -> Result<Option<String>, BridgeError> {
         if publications.is_empty() {
-            return Ok(refusal);
+            return Ok(None);
         }
-        if self.recent_disconnects() >= MAX_DISCONNECTS {
+        if self.disconnects.are_too_many() {
             return Ok(Some("the other broker closes the connection when they are sent".into()));
         }
-        let (connection, _) = sender.connection().await?;
+        // This ends, because the lookup gives up after a few disconnects.
+        let connection = loop {
+            let (connection, _) = sender.connection().await?;
+            if self.lookup.remove_equal(&connection, &mut publications, timeouts).await {
+                break connection;
+            }
+        };
         let (outcomes, error) = sender.send(&Vec::from_iter(&publications), &|| false).await;
         if !connection.is_open() {
-            self.disconnects.lock().push(Instant::now());
+            self.disconnects.record();
         }
+        let mut refusal = None;
         for outcome in outcomes {
             match (outcome, &error) {
                 (Some(Outcome::Rejected(reason)), _) => refusal = Some(reason),
@@ -221,12 +236,6 @@ impl RetainedSync {
             }
         }
         Ok(refusal)
-    }
-
-    fn recent_disconnects(&self) -> usize {
-        let mut disconnects = self.disconnects.lock();
-        disconnects.retain(|at| at.elapsed() < DISCONNECT_PERIOD);
-        disconnects.len()
     }
 
     /// Refuses a message that may end the connection, because each new connection would repeat it.
