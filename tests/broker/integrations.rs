@@ -784,16 +784,14 @@ fn bridges_to_their_own_broker_do_not_loop() {
         assert_eq!(client.recv_and_ack().topic(), "sent");
     }
 
-    // The next bridge subscribes some time after it is created. Use a retained message, which
-    // reaches the bridge however late it subscribes.
-    client.retain("received", "1");
-    assert_eq!(client.recv_and_ack().topic(), "received");
-    let receiver = bridge("receiver", json!([]), json!(["received", "end"]));
+    let receiver = bridge("receiver", json!([]), json!(["end"]));
     // This integration has no topic filters for sending, so it cannot send a test message.
     let example = operator.post(&format!("{receiver}/test"), &json!({}));
     assert!(example.text.contains("topicFilters: "), "{}", example.text);
     example.refused(400);
-    assert_eq!(client.recv_and_ack().topic(), "received");
+    broker.eventually("the bridge has subscribed", |_| {
+        operator.get("/api/subscription?clientId=receiver-receiver").text.contains(r#""end""#)
+    });
     client.publish("end", "1", 1);
     for _ in 0..2 {
         assert_eq!(client.recv_and_ack().topic(), "end");

@@ -3,6 +3,7 @@
 use std::iter::repeat_with;
 
 use serde_json::{Value, json};
+use sluice_harness::operator::Operator;
 use sluice_harness::support::wire::{QOS_1, RETAIN};
 use sluice_harness::support::{Client, Connect, free_port};
 
@@ -77,4 +78,58 @@ fn a_bridge_sends_only_the_retained_messages_that_differ() {
         local.publish("up/end", "end", 1);
         assert_eq!(until_end(&mut remote), [""; 0], "{version}");
     }
+}
+
+fn unchanged_retained_messages_are_not_received_again(version: u8) {
+    let (mut site, port) = (Site::start(), free_port());
+    let acl = site.broker.folder().join("acl");
+    std::fs::write(&acl, "topic t/#\ntopic down/#\n").unwrap();
+    let mosquitto = mosquitto_with(port, &format!("acl_file {}", acl.display()));
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    remote.retain("t/remote", "OPEN");
+    remote.retain("down/door", "OPEN");
+    remote.subscribe("t/local", 1);
+    site.client("local").retain("t/local", "OPEN");
+    let topics = json!([
+        {"pattern": "t/#", "direction": "both"}, {"pattern": "down/#", "direction": "in"},
+    ]);
+    site.bridge(port, json!({"mqttVersion": version, "topics": topics}));
+    assert_eq!(remote.recv_and_ack().topic(), "t/local");
+    site.await_count("received", 2);
+
+    for restarts in [false, true] {
+        site.pause();
+        if restarts {
+            site.broker.restart();
+            site.operator = Operator::login(&site.broker);
+        }
+        let mut local = site.client("local");
+        local.subscribe("#", 1 | NO_RETAINED_MESSAGES);
+        let queued = ["OPEN", "CLOSED", "OPEN"];
+        for payload in queued {
+            remote.retain("down/door", payload);
+        }
+        // Mosquitto does not queue this message, and replays it last.
+        remote.publish_with(format!("down/{restarts}"), "end", RETAIN, &[]);
+        remote.ping();
+        site.resume();
+        assert_eq!(until_end(&mut local), queued.map(|it| format!("down/door={it}")));
+
+        // A client that publishes the same value again sends a new message.
+        remote.retain("t/remote", "OPEN");
+        remote.publish("down/end", "end", 0);
+        assert_eq!(until_end(&mut local), ["t/remote=OPEN"]);
+    }
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn unchanged_retained_messages_are_not_received_again_with_mqtt_5() {
+    unchanged_retained_messages_are_not_received_again(5);
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn unchanged_retained_messages_are_not_received_again_with_mqtt_3_1_1() {
+    unchanged_retained_messages_are_not_received_again(4);
 }

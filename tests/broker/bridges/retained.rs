@@ -249,6 +249,64 @@ fn a_rollback_to_a_message_of_the_bridge_does_not_replace_a_newer_received_one()
     }
 }
 
+/// Mosquitto lets the bridge use only its own topics.
+fn a_crash_of_the_other_broker_brings_no_older_value_back(version: u8) {
+    const NO_LOCAL: u8 = 0x04;
+    let (mut site, port) = (Site::start(), free_port());
+    let folder = site.broker.folder().to_owned();
+    std::fs::write(folder.join("acl"), "topic t/#\ntopic down/#\n").unwrap();
+    let settings =
+        format!("acl_file {0}/acl\npersistence true\npersistence_location {0}/", folder.display());
+    let mut mosquitto = mosquitto_with(port, &settings);
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    let mut local = site.client("local");
+    local.subscribe("#", 1 | NO_LOCAL);
+    for topic in ["t/door", "t/alarm", "down/door"] {
+        remote.retain(topic, "open");
+    }
+    let topics = json!([
+        {"pattern": "t/#", "direction": "both"}, {"pattern": "down/#", "direction": "in"},
+    ]);
+    site.bridge(port, json!({"mqttVersion": version, "topics": topics}));
+    assert_eq!([(); 3].map(|()| local.recv_and_ack().payload()), ["open"; 3]);
+    // The bridge's acknowledgements precede this message, so the snapshot has an empty queue.
+    site.await_count("received", 3);
+    local.publish("t/ping", "1", 0);
+    site.await_count("sent", 1);
+    mosquitto.save();
+    site.broker.eventually("Mosquitto has saved", |_| folder.join("mosquitto.db").exists());
+
+    local.retain("t/door", "closed");
+    local.retain("t/alarm", "");
+    site.await_count("sent", 3);
+    remote.retain("down/door", "closed");
+    assert_eq!(local.recv_and_ack().payload(), "closed");
+    mosquitto.kill_and_restart();
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    await_retained(&site, &mut remote, "door=closed");
+    remote.publish("down/end", "1", 0);
+    assert_eq!(local.recv_and_ack().topic(), "down/end");
+
+    // An earlier value is new if a client has published it again, even if it was not queued.
+    site.pause();
+    remote.publish_with("t/door", "open", RETAIN, &[]);
+    remote.retain("t/alarm", "open");
+    site.resume();
+    await_retained(&site, &mut site.client("reader"), "alarm=open door=open");
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_crash_of_the_other_broker_brings_no_older_value_back_with_mqtt_5() {
+    a_crash_of_the_other_broker_brings_no_older_value_back(5);
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_crash_of_the_other_broker_brings_no_older_value_back_with_mqtt_3_1_1() {
+    a_crash_of_the_other_broker_brings_no_older_value_back(4);
+}
+
 /// Returns the port of a proxy for an MQTT 3.1.1 broker, which behaves as in [`pause_messages`].
 fn slow_proxy(port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

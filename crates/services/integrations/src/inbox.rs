@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{BoxFuture, Decoder, Message, Outcome, ReceivedMessage};
+use crate::{BoxFuture, CrossedValues, Decoder, Message, Outcome, ReceivedMessage};
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
@@ -38,6 +38,9 @@ pub trait Inbox: Send + Sync {
 
     /// The topics that match the filter and have a retained message.
     fn retained_topics<'a>(&'a self, filter: &'a str) -> TopicPages<'a>;
+
+    /// They outlast a pause, but not a change of the target's settings or a move to another node.
+    fn crossed_values(&self) -> Arc<CrossedValues>;
 }
 
 pub type StoreFuture = BoxFuture<'static, Published>;

@@ -17,6 +17,7 @@ mod arithmetic;
 mod batch;
 mod config_reader;
 mod credentials;
+mod crossed_values;
 mod decoded_fields;
 mod expression;
 mod feed;
@@ -55,6 +56,7 @@ use republish::RepublishTarget;
 pub use credentials::{
     hide_private_settings, hide_secrets, keep_secrets, secrets, unreplaced_secrets,
 };
+pub use crossed_values::CrossedValues;
 pub use decoded_fields::{decoded_paths, field_paths, reads_decoded};
 pub use expression::FieldPath;
 pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_source};

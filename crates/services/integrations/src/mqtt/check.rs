@@ -81,8 +81,13 @@ async fn check_subscriptions(
     let routes: Vec<_> = received.iter().filter(|route| !route.filter.is_shared()).collect();
     let connection = Arc::clone(reader.connection());
     let subscribe = async {
-        let request =
-            subscriber::request(&connection, &routes, broker.max_qos(), RetainHandling::DoNotSend);
+        let request = subscriber::request(
+            &connection,
+            &routes,
+            broker.max_qos(),
+            RetainHandling::DoNotSend,
+            None,
+        );
         let refused = timeout(SUBSCRIBE_TIMEOUT, request).await;
         connection.disconnect().await;
         refused.unwrap_or(Err(BridgeError::Timeout))

@@ -6,7 +6,8 @@
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
 //! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
-//! | `upkeep`, `state`, `retained`, `lookup`, `questions`, `replay`, `echoes` | the work after each connect |
+//! | `upkeep`, `state`, `retained`, `lookup`, `questions` | the work after each connect |
+//! | `replay`, `requests`, `echoes`, `replacements` | the retained messages that the other broker sends then |
 
 mod check;
 mod connection;
@@ -27,6 +28,7 @@ mod receiver;
 mod remote;
 mod replacements;
 mod replay;
+mod requests;
 mod retained;
 mod sender;
 mod service;
@@ -221,6 +223,7 @@ impl Target for MqttTarget {
             }));
         };
         self.sender.set_running(true);
+        self.sender.record_values_in(inbox.crossed_values(), &self.topics);
         Some(Box::pin(async move {
             let reader = if self.broker.shares_connection() {
                 self.sender.shared_reader().await

@@ -22,7 +22,7 @@ pub(super) const MAX_PACKET_BYTES: u32 = 16 << 20;
 /// The minimum free space in the buffer before each read.
 const READ_BYTES: usize = 64 << 10;
 
-/// A packet that is not a response.
+/// A packet for the receiver.
 pub(super) enum Incoming<'a> {
     Publish(Publish<'a>),
     /// A PUBLISH above [`MAX_PACKET_BYTES`]. MQTT 3.x cannot tell the broker about this limit.
@@ -32,6 +32,8 @@ pub(super) enum Incoming<'a> {
         packet_id: Option<PacketId>,
     },
     Pubrel(PacketId),
+    /// This is also a response. The retained messages of its subscriptions follow it.
+    Suback(PacketId, Vec<ReasonCode>),
 }
 
 /// Dropping the reader ends its connection.
@@ -155,7 +157,7 @@ impl Reader {
     }
 }
 
-/// Returns the packet unless it is a response.
+/// Returns the packet if it is for the receiver.
 fn take_response<'a>(
     packet: Packet<'a>,
     responses: &mut Responses,
@@ -164,7 +166,10 @@ fn take_response<'a>(
         Packet::Publish(publish) => return Ok(Some(Incoming::Publish(publish))),
         Packet::Ack(AckKind::Pubrel, ack) => return Ok(Some(Incoming::Pubrel(ack.packet_id))),
         Packet::Ack(kind, ack) => responses.acks.push((kind, ack)),
-        Packet::Suback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
+        Packet::Suback(ack) => {
+            responses.subscription = Some((ack.packet_id, ack.codes.clone()));
+            return Ok(Some(Incoming::Suback(ack.packet_id, ack.codes)));
+        }
         Packet::Unsuback(ack) => responses.subscription = Some((ack.packet_id, ack.codes)),
         Packet::Pingresp => responses.pongs += 1,
         Packet::Disconnect(end) => return Err(BridgeError::of_disconnect(end.reason)),

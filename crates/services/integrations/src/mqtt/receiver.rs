@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::codec::{Ack, AckKind, Packet, Publish};
 use sluice_mqtt::{PacketId, QoS, ReasonCode};
-use sluice_telemetry::{Direction, DropReason, record_dropped};
+use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::Mutex;
 
 use super::conversion::Converter;
@@ -23,11 +23,14 @@ use super::overlaps::Copies;
 use super::reader::{Incoming, Reader};
 use super::remote::RemoteBroker;
 use super::replacements::Replacements;
-use super::replay::Replay;
+use super::replay::{Origin, Replay};
 use super::retained::RetainedSync;
 use super::subscriber::Subscriber;
 use super::topics::Topics;
-use crate::{Inbox, Published, ReceivedMessage};
+use crate::{CrossedValues, Inbox, Published, ReceivedMessage};
+
+/// A replayed message that expires this much later than Sluice's has been published again.
+const EXPIRY_TOLERANCE_S: u32 = 5;
 
 pub(super) struct Receiver {
     client_id: String,
@@ -67,6 +70,7 @@ struct PendingAck {
 /// What the receiver knows about the messages of one connection.
 struct Link<'a> {
     inbox: &'a dyn Inbox,
+    values: Arc<CrossedValues>,
     replay: Replay,
     replacements: Replacements<'a>,
     copies: Copies,
@@ -110,15 +114,24 @@ impl Receiver {
         }
         let link = Link {
             inbox,
+            values: inbox.crossed_values(),
             replay: Replay::default(),
             replacements: Replacements::new(&self.client_id, &self.notices),
             copies: Copies::default(),
         };
-        let wanted_replay = (!previous.was_overloaded).then_some(&link.replay);
+        let (replay, values) = (&link.replay, &*link.values);
+        values.set_address(reader.address);
+        let may_replay = !previous.was_overloaded;
         // Only the reading side ends this function, so that it can finish storing its messages.
         let subscribe = async {
-            let subscribed =
-                self.subscriber.run(&connection, inbox, removed_filters, wanted_replay);
+            let subscribed = self.subscriber.run(
+                &connection,
+                inbox,
+                removed_filters,
+                replay,
+                values,
+                may_replay,
+            );
             match subscribed.await {
                 Ok(()) => link.replacements.end(),
                 Err(error) => connection.fail(error),
@@ -132,6 +145,12 @@ impl Receiver {
             ended = read => ended,
         };
         previous.was_overloaded = matches!(error, BridgeError::NotStored(_));
+        if previous.was_overloaded {
+            values.forget_all();
+        } else if !replay.is_drained() {
+            // The next connection would take the rest of a full queue for a short one.
+            values.forget_replaced();
+        }
         connection.fail(error.clone());
         self.subscriber.explain(&error)
     }
@@ -207,31 +226,19 @@ impl Receiver {
         link: &Link<'_>,
         unstored: &[ReceivedMessage],
     ) -> PendingAck {
-        let (inbox, replay, replacements) = (link.inbox, &link.replay, &link.replacements);
         let (message, ack) = match packet {
             Incoming::Publish(publish) => {
-                let is_witness = replay.record(&publish);
+                let origin = link.replay.record(&publish);
+                let is_copy = link.copies.is_needless(&publish) && origin == Origin::Live;
                 let qos_2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
-                let is_duplicate = link.copies.is_needless(&publish)
-                    || is_witness
+                let is_duplicate = is_copy
+                    || origin == Origin::Repeat
                     || qos_2_id.is_some_and(|id| unreleased.contains(&id));
-                let is_in_replay = publish.retain && !replacements.has_ended();
-                let is_old = publish.retain && self.record_retained(&publish) && is_in_replay;
-                let message = if is_duplicate || is_old {
-                    Ok(None)
-                } else {
-                    self.convert(&publish, inbox, unstored)
+                let message = match (is_duplicate, publish.retain) {
+                    (true, _) => Ok(None),
+                    (false, true) => self.convert_retained(&publish, origin, link, unstored),
+                    (false, false) => self.convert(&publish, link.inbox, unstored),
                 };
-                if is_in_replay {
-                    match message.as_ref().ok().and_then(Option::as_ref) {
-                        Some(new) if self.topics.state() == Some(new.topic.as_str()) => {}
-                        Some(new) => replacements.check(inbox, new),
-                        None if self.is_outdated(&publish, is_old, inbox) => {
-                            replay.mark_outdated(publish.topic)
-                        }
-                        None => {}
-                    }
-                }
                 unreleased.extend(qos_2_id);
                 (message, publish.packet_id.map(|id| (ack_of(publish.qos), id)))
             }
@@ -244,8 +251,91 @@ impl Receiver {
                 unreleased.remove(&id);
                 (Ok(None), Some((AckKind::Pubcomp, id)))
             }
+            Incoming::Suback(id, codes) => {
+                link.replay.record_suback(id, &codes);
+                (Ok(None), None)
+            }
         };
         PendingAck { message, ack }
+    }
+
+    /// Like [`Self::convert`], but leaves out a replayed message that Sluice has, or has replaced.
+    fn convert_retained(
+        &self,
+        publish: &Publish<'_>,
+        origin: Origin,
+        link: &Link<'_>,
+        unstored: &[ReceivedMessage],
+    ) -> Converted {
+        let is_syncing = !link.replacements.has_ended();
+        // If a client had set this value again, the session's queue would have brought it.
+        let is_rolled_back = origin == Origin::PromptReplay
+            && publish.qos != QoS::AtMostOnce
+            && link.values.is_replaced(publish.topic, publish.payload);
+        if (self.record_retained(publish) && is_syncing) || is_rolled_back {
+            self.correct(publish, link);
+            return Ok(None);
+        }
+        let was_last = link.values.record(publish.topic, publish.payload);
+        let message = self.convert(publish, link.inbox, unstored);
+        let is_replayed = origin != Origin::Live;
+        match message.as_ref().ok().and_then(Option::as_ref) {
+            Some(new) if new.retain && is_replayed => {
+                if self.is_known(new, was_last, link.inbox) {
+                    self.correct_if_changed_here(publish, link);
+                    return Ok(None);
+                }
+                if self.topics.state() != Some(new.topic.as_str()) {
+                    link.replacements.check(link.inbox, new);
+                }
+            }
+            None if is_syncing && self.converter.has_looped_back(publish) => {
+                self.correct_if_changed_here(publish, link);
+            }
+            // Sluice retains nothing with which the message could be compared.
+            Some(_) | None if is_replayed && was_last => return Ok(None),
+            Some(_) | None => {}
+        }
+        message
+    }
+
+    /// Whether Sluice retains this replayed message, or one that has followed it. `was_last` says
+    /// that the message has crossed the bridge before.
+    fn is_known(&self, new: &ReceivedMessage, was_last: bool, inbox: &dyn Inbox) -> bool {
+        let Some(current) = inbox.retained(&new.topic) else { return false };
+        let expiries = new.expiry_s.zip(current.message.remaining_expiry_s(clock::expiry_ms()));
+        let lasts_longer = |(new, old): (u32, u32)| new > old.saturating_add(EXPIRY_TOLERANCE_S);
+        if current.message.payload == new.payload {
+            return !expiries.is_some_and(lasts_longer);
+        }
+        // On a mirrored topic, a received message that differs has crossed one of the bridge.
+        was_last && (!current.is_received || self.topics.source(&new.topic).is_none())
+    }
+
+    /// Makes the bridge replace this old message with Sluice's value or deletion.
+    fn correct(&self, publish: &Publish<'_>, link: &Link<'_>) {
+        let Some(topic) = self.local_topic(publish).filter(|it| self.is_synced(it)) else { return };
+        match link.inbox.retained(&topic) {
+            Some(current) if current.message.payload != publish.payload => {
+                link.replay.mark_outdated(publish.topic);
+            }
+            None if link.values.is_deleted(publish.topic) => {
+                link.replay.mark_revived(publish.topic, topic);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Unlike a received message, one that was published in Sluice is known to be newer.
+    fn correct_if_changed_here(&self, publish: &Publish<'_>, link: &Link<'_>) {
+        let current = self.local_topic(publish).and_then(|topic| link.inbox.retained(&topic));
+        if current.is_some_and(|it| !it.is_received && it.message.payload != publish.payload) {
+            link.replay.mark_outdated(publish.topic);
+        }
+    }
+
+    fn local_topic(&self, publish: &Publish<'_>) -> Option<String> {
+        self.topics.for_receiving(publish.topic)?.apply(publish.topic).ok()
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
@@ -291,8 +381,7 @@ impl Receiver {
         if !publish.retain || !self.converter.has_looped_back(publish) {
             return None;
         }
-        let topic = self.topics.for_receiving(publish.topic)?.apply(publish.topic).ok()?;
-        self.is_synced(&topic).then_some(topic)
+        self.local_topic(publish).filter(|topic| self.is_synced(topic))
     }
 
     /// Converts a dead letter with today's settings.
@@ -324,19 +413,6 @@ impl Receiver {
             return false;
         }
         self.converter.own_id(publish).is_some_and(|id| self.echoes.record_own(publish, id))
-    }
-
-    /// Whether the bridge has sent this message, and it has been replaced since. A received message
-    /// is known to be newer only than an old echo.
-    fn is_outdated(&self, publish: &Publish<'_>, is_old: bool, inbox: &dyn Inbox) -> bool {
-        let current = || {
-            let rename = self.topics.for_receiving(publish.topic)?;
-            inbox.retained(&rename.apply(publish.topic).ok()?)
-        };
-        self.converter.has_looped_back(publish)
-            && current().is_some_and(|it| {
-                (is_old || !it.is_received) && it.message.payload != publish.payload
-            })
     }
 
     fn count_dropped(&self, reason: DropReason, topic: &str) {

@@ -1,7 +1,7 @@
 //! Reports the retained messages that the other broker replaces after a connect.
 //!
-//! Its value may be newer, or it may have gone back to an older state. MQTT does not say which, and
-//! nor does an earlier payload, because a client can publish `off` again after `on`.
+//! Its value is normally newer, but the bridge cannot recognize every return to an older state
+//! (docs/decisions/056).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -15,7 +15,7 @@ use super::remote::RemoteBroker;
 use super::replay::Replay;
 use super::sender::{LockedSender, Sender};
 use super::topics::Topics;
-use crate::{Inbox, Outcome, RetainedMessage};
+use crate::{Inbox, Message, Outcome, RetainedMessage};
 
 /// Queued messages can be sent after each group of this many topics.
 const TOPICS_PER_STEP: usize = 100;
@@ -132,7 +132,38 @@ impl RetainedSync {
                 (_, _, true) => Action::Send,
             }
         };
-        self.apply(inbox, &self.topics.mirrored_filters(), before_ms, &decide).await
+        let notice = self.apply(inbox, &self.topics.mirrored_filters(), before_ms, &decide).await;
+        let failure = self.delete_revived(inbox, replay).await;
+        notice.or(failure.unwrap_or_else(|error| Some(error.to_string())).map(notice_of))
+    }
+
+    /// Repeats the deletions that the other broker has forgotten. Returns the reason for a refusal.
+    async fn delete_revived(
+        &self,
+        inbox: &dyn Inbox,
+        replay: &Replay,
+    ) -> Result<Option<String>, BridgeError> {
+        let (revived, mut refusal) = (replay.take_revived(), None);
+        for topics in revived.chunks(TOPICS_PER_STEP) {
+            let mut sender = self.sender.lock().await;
+            inbox.wait_for_retained().await;
+            let mut deletions = Vec::new();
+            for topic in topics {
+                let is_outdated =
+                    self.topics.source(topic).is_some_and(|it| replay.is_outdated(&it));
+                let deletion =
+                    Message { topic: topic.clone(), qos: 1, retain: true, ..Message::default() };
+                if is_outdated
+                    && inbox.retained(topic).is_none()
+                    && let Ok(Some(publication)) = self.converter.outgoing_retained(&deletion)
+                    && publication.payload.is_empty()
+                {
+                    deletions.push(publication);
+                }
+            }
+            refusal = refusal.or(self.send(&mut sender, deletions, &mut 0).await?);
+        }
+        Ok(refusal)
     }
 
     async fn apply(
@@ -165,7 +196,7 @@ impl RetainedSync {
                 tokio::task::yield_now().await;
             }
         }
-        failure.map(|reason| format!("some retained messages differ between the brokers: {reason}"))
+        failure.map(notice_of)
     }
 
     /// Returns the reason if one of the messages was refused.
@@ -246,4 +277,8 @@ impl RetainedSync {
             None => Ok(publication),
         }
     }
+}
+
+fn notice_of(reason: String) -> String {
+    format!("some retained messages differ between the brokers: {reason}")
 }

@@ -17,8 +17,9 @@ use super::reader::Reader;
 use super::remote::RemoteBroker;
 use super::service::CLOUD_MESSAGES_PER_SECOND;
 use super::session::BridgeSession;
+use super::topics::Topics;
 use crate::config_reader::ConfigReader;
-use crate::{IsStopped, Outcome};
+use crate::{CrossedValues, IsStopped, Outcome};
 
 /// A bridge that connects at its first attempt counts as connected since this much earlier, so that
 /// a start or a change of its settings outdates no message.
@@ -34,6 +35,8 @@ pub(super) struct Sender {
     /// The reader of a shared connection, until the receiver takes it.
     new_reader: parking_lot::Mutex<Option<Reader>>,
     has_new_reader: Notify,
+    /// With MQTT 3.x, the receiver does not see the values that the bridge sends to its topics.
+    values: parking_lot::Mutex<Option<(Arc<CrossedValues>, Arc<Topics>)>>,
 }
 
 struct State {
@@ -72,11 +75,28 @@ impl Sender {
             is_running: AtomicBool::new(false),
             new_reader: parking_lot::Mutex::default(),
             has_new_reader: Notify::new(),
+            values: parking_lot::Mutex::default(),
         }
     }
 
     pub(super) fn set_running(&self, is_running: bool) {
         self.is_running.store(is_running, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_values_in(&self, values: Arc<CrossedValues>, topics: &Arc<Topics>) {
+        *self.values.lock() = Some((values, Arc::clone(topics)));
+    }
+
+    fn record_values(&self, messages: &[&Publication], outcomes: &[Option<Outcome>]) {
+        let Some((values, topics)) = self.values.lock().clone() else { return };
+        for (message, outcome) in messages.iter().zip(outcomes) {
+            if message.retain
+                && matches!(outcome, Some(Outcome::Delivered))
+                && topics.for_receiving(&message.topic).is_some()
+            {
+                values.record(&message.topic, &message.payload);
+            }
+        }
     }
 
     pub(super) async fn lock(&self) -> LockedSender<'_> {
@@ -151,6 +171,7 @@ impl LockedSender<'_> {
             }
         }
         unconfirm_later_messages(messages, &mut outcomes);
+        self.sender.record_values(messages, &outcomes);
         (outcomes, last_error)
     }
 

@@ -14,11 +14,11 @@ use super::error::BridgeError;
 use super::notices::{Notices, Subject};
 use super::overlaps;
 use super::remote::RemoteBroker;
-use super::replay::{Replay, exchange_queued};
+use super::replay::Replay;
 use super::retained::{Absence, RetainedSync};
 use super::service::Service;
 use super::topics::{Route, Topics};
-use crate::Inbox;
+use crate::{CrossedValues, Inbox};
 
 /// AWS IoT Core allows no more filters in one packet.
 const FILTERS_PER_PACKET: usize = 8;
@@ -59,34 +59,45 @@ impl Subscriber {
         }
     }
 
-    /// Subscribes, and makes the retained messages equal. Without `replay`, asks for retained
+    /// Subscribes, and makes the retained messages equal. Unless it `may_replay`, asks for retained
     /// messages only if a subscription is new.
     pub(super) async fn run(
         &self,
         connection: &Connection,
         inbox: &dyn Inbox,
         removed_filters: &[String],
-        replay: Option<&Replay>,
+        replay: &Replay,
+        values: &CrossedValues,
+        may_replay: bool,
     ) -> Result<(), BridgeError> {
         let terms = connection.terms();
         self.update_notices(terms);
-        let sync = self.sync.as_deref().zip(replay);
+        let sync = self.sync.as_deref().filter(|_| may_replay);
         let started_ms = clock::wall_ms();
         self.is_subscribed.fetch_and(terms.session_present, Ordering::Relaxed);
+        let was_subscribed = self.is_subscribed.load(Ordering::Relaxed);
+        if was_subscribed {
+            inbox.subscribed();
+        }
+        if !replay.drain(connection).await? {
+            values.forget_replaced();
+        }
         let mut refused = if sync.is_some() {
-            self.subscribe_with_replay(connection, inbox).await?
-        } else if self.is_subscribed.load(Ordering::Relaxed) {
+            self.subscribe_with_replay(connection, inbox, replay).await?
+        } else if was_subscribed {
             Vec::new()
         } else {
             let routes = Vec::from_iter(&self.subscriptions);
-            self.subscribe(connection, &routes, RetainHandling::SendIfNew).await?
+            self.subscribe(connection, replay, &routes, RetainHandling::SendIfNew).await?
         };
         // The accepted subscriptions work meanwhile.
         while let Some(first) = refused.first() {
             inbox.not_subscribed(first.error().to_string());
             tokio::time::sleep(RETRY_DELAY).await;
             let routes: Vec<_> = refused.iter().map(|refusal| refusal.route).collect();
-            refused = self.subscribe(connection, &routes, RetainHandling::SendAtSubscribe).await?;
+            refused = self
+                .subscribe(connection, replay, &routes, RetainHandling::SendAtSubscribe)
+                .await?;
         }
         self.is_subscribed.store(true, Ordering::Relaxed);
         inbox.subscribed();
@@ -95,7 +106,7 @@ impl Subscriber {
             let included = self.unneeded(self.topics.received());
             unsubscribe(connection, &[removed_filters, included.as_slice()].concat()).await?;
         }
-        if let Some((sync, replay)) = sync {
+        if let Some(sync) = sync {
             let is_complete = self.complete_replay(connection, inbox, sync, replay).await?;
             let absence = match (is_complete, terms.session_present) {
                 (false, _) => Absence::Unknown,
@@ -127,9 +138,9 @@ impl Subscriber {
         let requests: Vec<_> = missing.iter().filter_map(|topic| self.narrowed(topic)).collect();
         for group in requests.chunks(FILTERS_PER_PACKET) {
             let routes = Vec::from_iter(group);
-            let refused =
-                self.subscribe(connection, &routes, RetainHandling::SendAtSubscribe).await?;
-            exchange_queued(connection).await?;
+            let refused = self
+                .subscribe(connection, replay, &routes, RetainHandling::SendAtSubscribe)
+                .await?;
             unsubscribe(connection, &self.unneeded(group)).await?;
             if !refused.is_empty() {
                 return Ok(false);
@@ -152,7 +163,7 @@ impl Subscriber {
         let Some((topic, repeated)) = replay.expect_witness() else { return Ok(Absence::Total) };
         if let Some(request) = self.narrowed(&topic)
             && self
-                .subscribe(connection, &[&request], RetainHandling::SendAtSubscribe)
+                .subscribe(connection, replay, &[&request], RetainHandling::SendAtSubscribe)
                 .await?
                 .is_empty()
         {
@@ -184,36 +195,55 @@ impl Subscriber {
         &self,
         connection: &Connection,
         inbox: &dyn Inbox,
+        replay: &Replay,
     ) -> Result<Vec<Refusal<'_>>, BridgeError> {
         let terms = connection.terms();
         let now_ms = clock::wall_ms();
         let has_backlog = || inbox.oldest_unsent_ms().is_some_and(|oldest_ms| oldest_ms <= now_ms);
         let must_wait = |route: &&Route| has_backlog() && self.topics.matches_sent(route);
         let (later, now): (Vec<_>, _) = self.subscriptions.iter().partition(must_wait);
-        let mut refused = self.subscribe(connection, &now, RetainHandling::SendAtSubscribe).await?;
+        let mut refused =
+            self.subscribe(connection, replay, &now, RetainHandling::SendAtSubscribe).await?;
         if later.is_empty() {
             return Ok(refused);
         }
         // MQTT 3.x cannot subscribe without a replay, so rely on the session if there is one.
         let needed = if terms.version.is_v5() || !terms.session_present { &later[..] } else { &[] };
-        let also_refused = self.subscribe(connection, needed, RetainHandling::DoNotSend).await?;
+        let also_refused =
+            self.subscribe(connection, replay, needed, RetainHandling::DoNotSend).await?;
         match refused.first().or(also_refused.first()) {
             Some(refusal) => inbox.not_subscribed(refusal.error().to_string()),
             None => inbox.subscribed(),
         }
         wait_for_backlog(inbox, now_ms).await;
         inbox.wait_for_retained().await;
-        refused.extend(self.subscribe(connection, &later, RetainHandling::SendAtSubscribe).await?);
+        refused.extend(
+            self.subscribe(connection, replay, &later, RetainHandling::SendAtSubscribe).await?,
+        );
         Ok(refused)
     }
 
+    /// Also waits for the retained messages that the other broker sends at once.
     async fn subscribe<'a>(
         &self,
         connection: &Connection,
+        replay: &Replay,
         routes: &[&'a Route],
         retain_handling: RetainHandling,
     ) -> Result<Vec<Refusal<'a>>, BridgeError> {
-        request(connection, routes, self.broker.max_qos(), retain_handling).await
+        let terms = connection.terms();
+        let is_replayed = match retain_handling {
+            RetainHandling::SendAtSubscribe => true,
+            RetainHandling::SendIfNew => !terms.version.is_v5() || !terms.session_present,
+            RetainHandling::DoNotSend => !terms.version.is_v5(),
+        };
+        let replay = (is_replayed && !routes.is_empty()).then_some(replay);
+        let max_qos = self.broker.max_qos();
+        let refused = request(connection, routes, max_qos, retain_handling, replay).await?;
+        if let Some(replay) = replay {
+            replay.await_prompt(connection).await?;
+        }
+        Ok(refused)
     }
 
     /// Describes why a connection has ended.
@@ -286,6 +316,7 @@ pub(super) async fn request<'a>(
     routes: &[&'a Route],
     max_qos: QoS,
     retain_handling: RetainHandling,
+    replay: Option<&Replay>,
 ) -> Result<Vec<Refusal<'a>>, BridgeError> {
     // A broker without QoS 2, such as AWS IoT Core, may ignore a SUBSCRIBE that asks for it.
     let max_qos = max_qos.min(connection.terms().max_qos);
@@ -307,6 +338,9 @@ pub(super) async fn request<'a>(
     for group in groups {
         let filters = group.iter().map(filter).collect();
         let packet = |packet_id| {
+            if let Some(replay) = replay {
+                replay.expect(packet_id, group.iter().map(|route| route.filter.clone()).collect());
+            }
             Packet::Subscribe(Subscribe { packet_id, user_properties: Vec::new(), filters })
         };
         let codes = connection.change_subscriptions(packet).await?;

@@ -12,8 +12,8 @@ use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port};
 use crate::{
-    BoxFuture, Inbox, Message, Outcome, Published, ReceivedMessage, RetainedMessage, StoreFuture,
-    Target, TargetRestrictions, TopicPages, open,
+    BoxFuture, CrossedValues, Inbox, Message, Outcome, Published, ReceivedMessage, RetainedMessage,
+    StoreFuture, Target, TargetRestrictions, TopicPages, open,
 };
 
 async fn mosquitto(settings: &str) -> Server {
@@ -273,6 +273,10 @@ impl Inbox for TestInbox {
 
     fn retained_topics<'a>(&'a self, _filter: &'a str) -> TopicPages<'a> {
         Box::new(std::iter::empty())
+    }
+
+    fn crossed_values(&self) -> Arc<CrossedValues> {
+        Arc::default()
     }
 
     fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture {

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{
-    BoxFuture, Inbox, ReceivedMessage, RetainedMessage, StoreFuture, Target, TopicPages,
+    BoxFuture, CrossedValues, Inbox, ReceivedMessage, RetainedMessage, StoreFuture, Target,
+    TopicPages,
 };
 use sluice_payloads::Payloads;
 use sluice_rules::RuleStore;
@@ -174,6 +175,10 @@ impl Inbox for SessionInbox {
             Some(self.retained.page(Some(filter), Some(next.as_ref()?)))
         });
         Box::new(pages.map(|(page, _)| page.iter().map(|m| m.view().topic.to_owned()).collect()))
+    }
+
+    fn crossed_values(&self) -> Arc<CrossedValues> {
+        self.status.crossed_values()
     }
 
     fn publish(&self, messages: Vec<ReceivedMessage>) -> StoreFuture {

@@ -1,11 +1,13 @@
 //! The current state of an integration, and its counters since this node began to run it.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_integrations::Lag;
+use serde_json::Value;
+use sluice_integrations::{CrossedValues, Lag};
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
 use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
@@ -64,6 +66,8 @@ pub(super) struct SharedStatus {
     /// Lets the worker retry at once.
     pub(super) has_connected: tokio::sync::Notify,
     notices: Mutex<Vec<String>>,
+    /// What has crossed a bridge with these settings.
+    crossed_values: Mutex<(Value, Arc<CrossedValues>)>,
     pub(super) sent: AtomicU64,
     /// Messages that were deliberately not sent, for example because of the `condition` setting.
     pub(super) skipped: AtomicU64,
@@ -183,6 +187,18 @@ impl SharedStatus {
         let passed = self.passed_records.fetch_add(lag.lost, Ordering::Relaxed) + lag.lost;
         let mut progress = self.progress.lock();
         progress.lost = progress.lost.max(passed + lost);
+    }
+
+    /// With other settings, a bridge can have missed messages, or must publish them differently.
+    pub(super) fn set_target_settings(&self, settings: &Value) {
+        let mut crossed = self.crossed_values.lock();
+        if crossed.0 != *settings {
+            *crossed = (settings.clone(), Arc::default());
+        }
+    }
+
+    pub(super) fn crossed_values(&self) -> Arc<CrossedValues> {
+        Arc::clone(&self.crossed_values.lock().1)
     }
 
     pub(super) fn set_notices(&self, notices: Vec<String>) {

@@ -287,6 +287,7 @@ impl Supervisor {
         }
         let target = self.targets.open(integration)?;
         target.recover().await;
+        status.set_target_settings(&integration.configuration["clientConfiguration"]);
         let payloads = self.targets.payloads_for(integration);
         let inbox = SessionInbox::new(
             &self.publisher,
