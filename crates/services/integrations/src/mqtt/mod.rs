@@ -5,8 +5,9 @@
 //! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
-//! | `receiver`, `subscriber`, `crossings` | receiving, on the sender's connection or on a second one |
-//! | `upkeep`, `state`, `retained`, `replay`, `echoes` | the work after each connect |
+//! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
+//! | `upkeep`, `state`, `retained`, `lookup`, `questions` | the work after each connect |
+//! | `replay`, `requests`, `echoes`, `replacements` | the retained messages that the other broker sends then |
 
 mod check;
 mod connection;
@@ -16,14 +17,18 @@ mod denials;
 mod echoes;
 mod error;
 mod inbound;
+mod lookup;
 mod notices;
 mod outage;
+mod overlaps;
 mod pacer;
+mod questions;
 mod reader;
 mod receiver;
 mod remote;
 mod replacements;
 mod replay;
+mod requests;
 mod retained;
 mod sender;
 mod service;
@@ -98,8 +103,9 @@ impl MqttTarget {
             settings.flag("clientConfiguration.syncRetained", !broker.service().is_strict());
         // A message that the other broker has lost looks like one that was deleted there.
         let may_delete = settings.flag("clientConfiguration.syncDeletions", false);
-        let sync =
-            syncs.then(|| Arc::new(RetainedSync::new(&topics, &converter, &sender, may_delete)));
+        let sync = syncs.then(|| {
+            Arc::new(RetainedSync::new(&broker, &topics, &converter, &sender, may_delete))
+        });
         let notices = Arc::default();
         let outage = OutagePolicy::read(settings);
         let inbound = Inbound::read(settings, &topics, outage.local());
@@ -217,6 +223,7 @@ impl Target for MqttTarget {
             }));
         };
         self.sender.set_running(true);
+        self.sender.record_values_in(inbox.crossed_values(), &self.topics);
         Some(Box::pin(async move {
             let reader = if self.broker.shares_connection() {
                 self.sender.shared_reader().await
