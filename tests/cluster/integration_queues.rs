@@ -282,7 +282,25 @@ async fn packs_that_are_removed_ahead_of_the_reader_are_counted_in_messages() {
     cluster.delete_below(35).await;
     let read = node.all().await.len() as u64;
     assert!(read < 100_000);
-    assert_eq!(node.progress().await.lost, 100_000 - read);
+    // The reader may still have got some of the removed messages.
+    let (lag, lost) = node.lag_and_lost().await;
+    assert!(lag <= read, "{lag} wait, but only {read} were read");
+    assert_eq!(lag + lost, 100_000);
+}
+
+/// INT-4: a worker whose target is down has stopped reading.
+#[tokio::test]
+async fn drops_are_counted_without_a_read() {
+    let cluster = Cluster::start().await;
+    let node = cluster.owner(1).await;
+    for pack in 0..9 {
+        node.append(10 * pack..10 * pack + 10).await;
+    }
+    node.move_to(node.all().await[4].0).await;
+    for deleted in [3, 6] {
+        cluster.delete_below(deleted as i64).await;
+        assert_eq!(node.lag_and_lost().await, (90 - 10 * deleted, 10 * deleted - 4));
+    }
 }
 
 /// INT-4: a paused integration regularly reads its oldest message, to show the age of the backlog.

@@ -26,7 +26,8 @@ pub struct IntegrationProgress {
     pub next_seq: u64,
     /// The approximate size of the unsent messages.
     pub unsent_bytes: u64,
-    /// The number of unsent messages that retention has removed since this node opened the queue.
+    /// The number of messages that retention has removed before the position passed them, since
+    /// this node opened the queue. It includes those that the integration had already read.
     pub lost: u64,
 }
 

@@ -62,11 +62,13 @@ pub(super) struct MessageCounts {
     /// The marks from the integration's position to the last record that it has read.
     read: BTreeMap<u64, Mark>,
     end: Mark,
+    /// [`Self::count_removed`] has dealt with this many messages from the start of the log.
+    counted: u64,
 }
 
 impl MessageCounts {
     pub(super) fn new() -> Self {
-        Self { low: Mark::START, read: BTreeMap::new(), end: Mark::START }
+        Self { low: Mark::START, read: BTreeMap::new(), end: Mark::START, counted: 0 }
     }
 
     pub(super) fn end(&self) -> Mark {
@@ -112,13 +114,24 @@ impl MessageCounts {
         self.nearest(record).extended_to(record)
     }
 
+    fn before(&self, position: u64) -> u64 {
+        let record = Numbering::Packed.record_of(position);
+        self.estimate(record).messages + Numbering::Packed.index_of(position)
+    }
+
     /// The number of messages from the position `from` to the position `to`.
     pub(super) fn between(&self, from: u64, to: u64) -> u64 {
-        let before = |seq| {
-            let record = Numbering::Packed.record_of(seq);
-            self.estimate(record).messages + Numbering::Packed.index_of(seq)
-        };
-        before(to).saturating_sub(before(from))
+        self.before(to).saturating_sub(self.before(from))
+    }
+
+    /// Like [`Self::between`], for messages that retention has removed. Counts each only once.
+    pub(super) fn count_removed(&mut self, from: u64, to: u64) -> u64 {
+        let end = self.before(to);
+        let removed = end.saturating_sub(self.before(from).max(self.counted));
+        if removed > 0 {
+            self.counted = end;
+        }
+        removed
     }
 
     /// The size of the messages from `position` to the end of the log. Assumes that the messages in
@@ -164,6 +177,18 @@ mod tests {
         counts.insert(Mark { record: 5, messages: 40, bytes: 9000 });
         counts.extend_to(Mark { record: 9, messages: 80, bytes: 700 });
         assert_eq!(counts.bytes_from(super::super::numbering::pack_start(5)), 700);
+    }
+
+    #[test]
+    fn removed_messages_are_counted_once() {
+        let start = super::super::numbering::pack_start;
+        let mut counts = MessageCounts::new();
+        for record in 1..=5 {
+            counts.insert(Mark { record, messages: 10 * (record - 1), bytes: 0 });
+        }
+        assert_eq!(counts.count_removed(start(1) + 4, start(3)), 16);
+        assert_eq!(counts.count_removed(start(2), start(3)), 0);
+        assert_eq!(counts.count_removed(start(2), start(5)), 20);
     }
 
     /// Each record has ten messages. The writers of records 5 and 6 did not know the log's end.

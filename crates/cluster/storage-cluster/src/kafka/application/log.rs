@@ -345,9 +345,10 @@ impl ApplicationLog {
         self.set_bounds(consumers, bounds).await?;
         self.load_mark(consumers, bounds.low).await?;
         let low = self.numbering.start_of(bounds.low, read_ahead.next).max(read_ahead.next);
+        let position = self.state.lock().acked_below();
         let mut removed = self.state.lock().mark_removed(read_ahead.next..low);
         if self.numbering == Numbering::Packed {
-            removed = self.counts.lock().between(read_ahead.next, low);
+            removed = self.counts.lock().count_removed(position, low);
         }
         self.count_lost_to_retention(removed);
         read_ahead.next = low;

@@ -65,7 +65,7 @@ impl ApplicationLog {
             Numbering::Consecutive => discarded,
             Numbering::Packed => {
                 let mut counts = self.counts.lock();
-                let discarded = counts.between(from, state.acked_below());
+                let discarded = counts.count_removed(from, state.acked_below());
                 counts.forget_below(self.numbering.record_of(state.acked_below()));
                 discarded
             }

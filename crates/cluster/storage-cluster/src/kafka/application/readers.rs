@@ -119,6 +119,11 @@ impl Readers {
         }
         let next_seq = log.end();
         let first_seq = log.numbering.start_of(bounds.low, position);
+        if position < first_seq {
+            // A worker whose target is down reads nothing, so no read would notice the loss.
+            let removed = log.counts.lock().count_removed(position, first_seq);
+            log.count_lost_to_retention(removed);
+        }
         let position = position.max(first_seq).min(next_seq);
         Ok(IntegrationProgress {
             first_seq,
