@@ -1,6 +1,7 @@
 //! Sluice against the HTTP services that people really have: the data that arrives, services that
 //! refuse messages, redirects and proxies.
 
+mod accounting;
 mod data;
 mod failures;
 mod routes;

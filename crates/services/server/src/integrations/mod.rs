@@ -32,6 +32,7 @@ mod offline;
 mod public_errors;
 mod settings;
 mod source;
+mod spared;
 mod status;
 mod store;
 mod supervisor;

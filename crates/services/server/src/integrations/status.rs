@@ -12,6 +12,7 @@ use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
 use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
+use super::spared::SparedMessages;
 use super::trend::{BacklogTrend, Sample};
 
 /// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
@@ -80,6 +81,9 @@ pub(super) struct SharedStatus {
     passed_records: AtomicU64,
     /// The worker's position, and the number of later messages that are completed.
     completed_early: Mutex<(u64, u64)>,
+    pub(super) spared: Mutex<SparedMessages>,
+    /// The highest number of lost messages so far, because a metric's counter must never fall.
+    peak_lost: AtomicU64,
     /// The state of the queue when its retention limits were last applied.
     progress: Mutex<IntegrationProgress>,
     trend: Mutex<BacklogTrend>,
@@ -193,8 +197,17 @@ impl SharedStatus {
         *self.progress.lock() = progress;
     }
 
-    /// Updates the number of unsent messages. `seqs` runs from the integration's position to the
-    /// end of its queue.
+    /// The retention limits have removed the messages below this sequence number.
+    pub(super) fn first_seq(&self) -> u64 {
+        self.progress.lock().first_seq
+    }
+
+    pub(super) fn peak_lost(&self, lost: u64) -> u64 {
+        self.peak_lost.fetch_max(lost, Ordering::Relaxed).max(lost)
+    }
+
+    /// Updates the numbers of unsent and lost messages. `seqs` runs from the integration's position
+    /// to the end of its queue.
     pub(super) fn set_unsent(
         &self,
         queues: &dyn IntegrationQueues,
@@ -206,11 +219,15 @@ impl SharedStatus {
         let progress = *self.progress.lock();
         let start = seqs.start.max(progress.position);
         let end = seqs.end.max(progress.next_seq);
-        let count = queues.count_from(&queue.key, queue.incarnation, start);
-        let count = count.unwrap_or(end.saturating_sub(start));
+        let count_from = |seq: u64| {
+            let count = queues.count_from(&queue.key, queue.incarnation, seq);
+            count.unwrap_or(end.saturating_sub(seq))
+        };
+        let (count, total) = (count_from(start), count_from(1));
         let (position, completed) = *self.completed_early.lock();
         let count = if start <= position { count.saturating_sub(completed) } else { count };
         self.lag_messages.store(count, Ordering::Relaxed);
+        self.spared.lock().update(total.saturating_sub(count), progress.lost);
     }
 
     /// Adds the current backlog to the trend.
@@ -266,6 +283,7 @@ impl SharedStatus {
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = *self.progress.lock();
+        let lost = progress.lost.saturating_sub(self.spared.lock().count());
         let (lag_messages, lag_ms) = self.lag();
         let limits = settings.retention;
         // The retention limits do not apply to the records of a source.
@@ -292,7 +310,7 @@ impl SharedStatus {
             is_rejecting,
             received: read(&self.received),
             retries: read(&self.retries),
-            lost: progress.lost,
+            lost,
             lag_messages,
             lag_ms,
             limit_used_percent,

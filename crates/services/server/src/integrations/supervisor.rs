@@ -272,6 +272,7 @@ impl Supervisor {
         if let Some(since_ms) = integration.rewind_to_ms {
             // A rewind enlarges the backlog at once, which would distort its estimated growth rate.
             status.reset_trend();
+            status.spared.lock().restart();
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
         // Apply the limits first, so that they are enforced even if the target cannot be opened.
@@ -409,6 +410,7 @@ impl Supervisor {
     fn metrics(&self) -> Vec<IntegrationMetrics> {
         let metrics_of = |stored: &Arc<StoredIntegration>| {
             let status = self.status(&stored.integration.id)?;
+            let lost = self.statuses.lock().get(&stored.integration.id)?.peak_lost(status.lost);
             Some(IntegrationMetrics {
                 name: stored.integration.name.clone(),
                 // The target of a source is Sluice.
@@ -419,7 +421,7 @@ impl Supervisor {
                 },
                 skipped: status.skipped,
                 rejected: status.rejected,
-                lost: status.lost,
+                lost,
                 retries: status.retries,
                 lag_messages: status.lag_messages,
                 lag_seconds: status.lag_ms as f64 / 1000.0,

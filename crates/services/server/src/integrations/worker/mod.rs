@@ -11,8 +11,8 @@
 //! 500, and after many rejections in a row.
 //!
 //! The integration's *position* is the sequence number from which it resumes after a restart. It
-//! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
-//! letters.
+//! advances only past *completed* messages: those that were delivered, skipped, stored as dead
+//! letters, or removed by the retention limits.
 //!
 //! Here, a *batch* holds the messages of one request. A *publisher's batch* holds messages that
 //! were written to the log together. It stays in memory as long as any of them is referenced.
@@ -202,7 +202,7 @@ impl Worker {
             // the duplicates that a failed node has written.
             self.last_read_seq = after.max(next_seq.saturating_sub(1));
         }
-        let read = messages.len();
+        let (read, before) = (messages.len(), self.position());
         for queued in messages {
             self.last_read_seq = queued.seq;
             let seq = queued.seq;
@@ -219,6 +219,7 @@ impl Worker {
             let batch_wait = self.settings.batch_wait;
             self.send_queues[index].push(waiting, batch_wait, &mut self.pending, self.attempts);
         }
+        self.save_position(before);
         self.report_position();
         Ok(read)
     }
@@ -226,6 +227,14 @@ impl Worker {
     /// All messages below this sequence number are completed.
     fn position(&self) -> u64 {
         self.pending.oldest().map_or(self.last_read_seq + 1, |oldest| oldest.seq)
+    }
+
+    /// Stores the position if it has moved on from `before`.
+    fn save_position(&self, before: u64) {
+        if self.position() > before {
+            self.queues.set_position(&self.queue.key, self.queue.incarnation, self.position());
+            self.sender.journal.touch();
+        }
     }
 
     fn report_position(&self) {
@@ -278,6 +287,8 @@ impl Worker {
             result.completed.push(seq);
         }
         self.pending.complete(&result.completed);
+        let finished = result.completed.len() - result.removed;
+        self.sender.status.spared.lock().add_finished(finished as u64);
         if result.accepted_probe.is_some() {
             // The probe has followed the failure of the batch, so it is an attempt of its own.
             self.attempts.last_started += 1;
@@ -292,10 +303,7 @@ impl Worker {
             self.paused_until = self.paused_until.max(Instant::now() + pause.min(RETRY_AFTER_MAX));
         }
         self.report_result(index, result);
-        if self.position() > before {
-            self.queues.set_position(&self.queue.key, self.queue.incarnation, self.position());
-            self.sender.journal.touch();
-        }
+        self.save_position(before);
         self.report_position();
         Ok(())
     }

@@ -50,6 +50,8 @@ pub(super) enum Blame {
 pub(super) struct SendResult {
     /// The sequence numbers of the completed messages.
     pub(super) completed: Vec<u64>,
+    /// How many of the completed messages the retention limits had removed.
+    pub(super) removed: usize,
     /// The messages to send again.
     pub(super) unsent: Vec<WaitingMessage>,
     pub(super) has_delivered: bool,
@@ -68,9 +70,12 @@ pub(super) struct SendResult {
 }
 
 impl IntegrationSender {
-    /// Completes the erased messages without sending them. A message can be erased at any time
-    /// between two attempts.
+    /// Completes the messages that are erased, or that the queue has counted as lost, without
+    /// sending them. Both can happen at any time between two attempts.
     pub(super) async fn send(&self, mut batch: Vec<WaitingMessage>, blame: Blame) -> SendResult {
+        let first_seq = self.status.first_seq();
+        let removed = batch.extract_if(.., |waiting| waiting.seq < first_seq);
+        let removed: Vec<u64> = removed.map(|waiting| waiting.seq).collect();
         let erased = batch.extract_if(.., |waiting| self.store.is_erased(&waiting.stored));
         let erased: Vec<u64> = erased.map(|waiting| waiting.seq).collect();
         if !erased.is_empty() {
@@ -80,7 +85,8 @@ impl IntegrationSender {
         }
         let mut result =
             if batch.is_empty() { SendResult::default() } else { self.deliver(batch, blame).await };
-        result.completed.extend(erased);
+        result.removed = removed.len();
+        result.completed.extend(removed.into_iter().chain(erased));
         result
     }
 

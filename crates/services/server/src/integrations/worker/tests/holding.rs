@@ -136,6 +136,27 @@ async fn a_failing_message_delays_only_its_own_stream_until_it_becomes_a_dead_le
     assert_eq!(status.state, IntegrationState::Running);
 }
 
+/// INT-4: the queue removes a held message, and the later ones that were sent meanwhile.
+#[tokio::test(start_paused = true)]
+async fn a_removed_message_is_either_sent_or_lost() {
+    let mut running = Running::start(AMPLE).await;
+    running.publish("a", "500", 3).await;
+    running.publish("b", "ok", 20).await;
+    assert_eq!(running.status_after(5).await.sent, 20);
+    let progress = IntegrationProgress {
+        first_seq: 24,
+        position: 24,
+        next_seq: 24,
+        unsent_bytes: 0,
+        lost: 23,
+    };
+    running.sender.status.set_progress(progress);
+    *running.service.forced.lock() = Some("ok");
+    let status = running.status_after(40).await;
+    assert_eq!((status.sent, status.lost, status.lag_messages), (20, 3, 0));
+    assert_eq!(running.service.accepted.lock().len(), 20);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_target_that_refuses_everything_gets_all_messages_in_order_after_its_repair() {
     for (answer, max_bytes) in [("400", AMPLE), ("500", AMPLE), ("400", 50_000), ("500", 50_000)] {

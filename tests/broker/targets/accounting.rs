@@ -1,0 +1,47 @@
+//! Every queued message counts once, and none is discarded unannounced.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::json;
+use sluice_harness::http_service::HttpService;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Client, Connect};
+
+use super::{create, draft, status, url_of};
+
+fn counts(operator: &Operator, path: &str) -> [Option<u64>; 4] {
+    let status = status(operator, path);
+    ["sent", "skipped", "lost", "lagMessages"].map(|name| status[name].as_u64())
+}
+
+/// INT-4: the messages reach the maximum age while the request with the first is in progress.
+#[test]
+fn no_message_counts_as_both_lost_and_sent() {
+    let turn = Arc::new(Mutex::new(()));
+    let stall = turn.lock();
+    let service = HttpService::start({
+        let turn = Arc::clone(&turn);
+        move |_| {
+            drop(turn.lock());
+            (200, String::new())
+        }
+    });
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let settings = json!({
+        "retention": { "maxAgeMs": 2000 },
+        "clientConfiguration": { "readTimeoutMs": 60_000 },
+    });
+    let path = create(&operator, &draft("t", &url_of(&service), settings));
+    let mut client = Client::connect(&broker, &Connect::v5("publisher"));
+    for _ in 0..30 {
+        client.publish("t", "old", 1);
+    }
+    broker.eventually("they are lost", |_| counts(&operator, &path) == [0, 0, 30, 0].map(Some));
+    drop(stall);
+    broker.eventually("the first request has succeeded, and the figures add up", |_| {
+        let [sent, _, lost, waiting] = counts(&operator, &path).map(Option::unwrap_or_default);
+        sent > 0 && (sent + lost, waiting) == (30, 0)
+    });
+}
