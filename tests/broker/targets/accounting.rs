@@ -1,6 +1,7 @@
 //! Every queued message counts once, and none is discarded unannounced.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde_json::json;
@@ -9,6 +10,14 @@ use sluice_harness::operator::{self, Operator};
 use sluice_harness::support::{Client, Connect};
 
 use super::{create, draft, status, url_of};
+
+/// A service that is unavailable until the returned flag is set.
+fn unavailable() -> (HttpService, Arc<AtomicBool>) {
+    let is_up = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_up);
+    let code = move || if flag.load(Ordering::SeqCst) { 200 } else { 503 };
+    (HttpService::start(move |_| (code(), String::new())), is_up)
+}
 
 fn counts(operator: &Operator, path: &str) -> [Option<u64>; 4] {
     let status = status(operator, path);
@@ -44,4 +53,29 @@ fn no_message_counts_as_both_lost_and_sent() {
         let [sent, _, lost, waiting] = counts(&operator, &path).map(Option::unwrap_or_default);
         sent > 0 && (sent + lost, waiting) == (30, 0)
     });
+}
+
+/// INT-2, INT-4: the position stays at the first message, although later ones are completed.
+#[test]
+fn a_restart_or_a_pause_counts_no_message_again() {
+    let (service, is_up) = unavailable();
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let mut paused = draft("t", &url_of(&service), json!({ "condition": "payload == 'keep'" }));
+    paused["enabled"] = json!(false);
+    let path = create(&operator, &paused);
+    let mut client = Client::connect(&broker, &Connect::v5("publisher"));
+    for payload in ["keep", "skip", "skip", "keep", "skip"] {
+        client.publish("t", payload, 1);
+    }
+    for (action, state) in [("resume", "RETRYING"), ("pause", "PAUSED"), ("resume", "RETRYING")] {
+        operator.post(&format!("{path}/{action}"), &json!({})).ok();
+        broker.eventually(action, |_| {
+            status(&operator, &path)["state"] == state
+                && counts(&operator, &path) == [0, 3, 0, 2].map(Some)
+        });
+    }
+    is_up.store(true, Ordering::SeqCst);
+    operator.post(&path, &json!({})).ok();
+    broker.eventually("the rest is sent", |_| counts(&operator, &path) == [2, 3, 0, 0].map(Some));
 }

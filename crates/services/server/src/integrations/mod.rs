@@ -25,6 +25,7 @@ mod dead_letters;
 mod decoder;
 mod error;
 mod example;
+mod handover;
 mod inbox;
 mod local_publisher;
 mod manage;

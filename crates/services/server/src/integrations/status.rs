@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use sluice_integrations::Lag;
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
-use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
+use sluice_storage::{Incarnation, IntegrationProgress, IntegrationQueues, RetentionLimits};
 use sluice_telemetry::clock;
 
+use super::handover::Handover;
 use super::settings::IntegrationSettings;
 use super::spared::SparedMessages;
 use super::trend::{BacklogTrend, Sample};
@@ -81,6 +82,10 @@ pub(super) struct SharedStatus {
     passed_records: AtomicU64,
     /// The worker's position, and the number of later messages that are completed.
     completed_early: Mutex<(u64, u64)>,
+    /// The queue that `completed_early`, `handover` and `spared` refer to.
+    incarnation: Mutex<Incarnation>,
+    /// Empty while a worker runs.
+    pub(super) handover: Mutex<Handover>,
     pub(super) spared: Mutex<SparedMessages>,
     /// The highest number of lost messages so far, because a metric's counter must never fall.
     peak_lost: AtomicU64,
@@ -153,6 +158,21 @@ impl SharedStatus {
 
     pub(super) fn set_completed_early(&self, position: u64, count: u64) {
         *self.completed_early.lock() = (position, count);
+    }
+
+    /// Call this before the position moves back.
+    pub(super) fn forget_position(&self) {
+        self.set_completed_early(0, 0);
+        *self.handover.lock() = Handover::default();
+        self.spared.lock().restart();
+    }
+
+    /// The queue of another incarnation uses the same sequence numbers for other messages.
+    pub(super) fn set_incarnation(&self, incarnation: Incarnation) {
+        let previous = std::mem::replace(&mut *self.incarnation.lock(), incarnation);
+        if previous != incarnation {
+            self.forget_position();
+        }
     }
 
     pub(super) fn receiving_failed(&self, error: String, next_ms: u64) {

@@ -269,10 +269,11 @@ impl Supervisor {
             return self.run_source(stored, &settings, status, stop).await;
         }
         status.set_filters(&settings.filters);
+        status.set_incarnation(queue.incarnation);
         if let Some(since_ms) = integration.rewind_to_ms {
             // A rewind enlarges the backlog at once, which would distort its estimated growth rate.
             status.reset_trend();
-            status.spared.lock().restart();
+            status.forget_position();
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
         // Apply the limits first, so that they are enforced even if the target cannot be opened.

@@ -45,6 +45,7 @@ use self::probe::Prober;
 use self::send_queue::{Conditions, Request, SendQueue};
 pub(super) use self::sender::IntegrationSender;
 use self::sender::SendResult;
+use super::handover::Handover;
 use super::public_errors::HOLDING;
 use super::settings::IntegrationSettings;
 
@@ -73,6 +74,7 @@ pub(super) struct Worker {
     /// The sequence number after the queue's newest message, as of the last read.
     next_seq: u64,
     pending: PendingMessages,
+    handover: Handover,
     /// The byte limit for messages that were read ahead of the position, across all send queues. It
     /// can be exceeded by one *page*, which is the result of one read from the durable queue.
     max_pending_bytes: usize,
@@ -105,6 +107,7 @@ impl Worker {
         max_pending_bytes: usize,
     ) -> Self {
         let count = if settings.is_sequential { 1 } else { settings.parallel_requests };
+        let handover = std::mem::take(&mut *sender.status.handover.lock());
         Self {
             prober: Arc::new(Prober::new(sender.clone(), Arc::clone(&queues), queue.clone())),
             births: QueuedBirths::new(
@@ -121,6 +124,7 @@ impl Worker {
             last_read_seq: position.max(1) - 1,
             next_seq: 0,
             pending: PendingMessages::default(),
+            handover,
             max_pending_bytes,
             requests: JoinSet::new(),
             attempts: Attempts::default(),
@@ -204,12 +208,16 @@ impl Worker {
         }
         let (read, before) = (messages.len(), self.position());
         for queued in messages {
-            self.last_read_seq = queued.seq;
             let seq = queued.seq;
             let mut message =
                 to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
             set_decoded(&mut message, self.sender.payloads.as_ref(), decoded.next().flatten());
             self.pending.add(seq, message.received_ms, size(&message));
+            self.last_read_seq = seq;
+            if self.handover.take(seq) {
+                self.pending.complete(&[seq]);
+                continue;
+            }
             let topic = message.stream_topic();
             let publisher = (self.settings.orders_by_publisher || topic.is_none())
                 .then_some(&message.client_id);
@@ -219,6 +227,7 @@ impl Worker {
             let batch_wait = self.settings.batch_wait;
             self.send_queues[index].push(waiting, batch_wait, &mut self.pending, self.attempts);
         }
+        self.handover.reach(self.last_read_seq + 1);
         self.save_position(before);
         self.report_position();
         Ok(read)
@@ -239,7 +248,8 @@ impl Worker {
 
     fn report_position(&self) {
         let status = &self.sender.status;
-        status.set_completed_early(self.position(), self.pending.completed_early());
+        let completed = self.pending.completed_early() + self.handover.remaining();
+        status.set_completed_early(self.position(), completed);
         status.set_unsent(&*self.queues, &self.queue, self.position()..self.next_seq);
         status.set_oldest(self.pending.oldest().map(|oldest| oldest.received_ms));
     }
@@ -324,7 +334,8 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // The next worker sends everything after the position again.
-        self.sender.status.set_completed_early(0, 0);
+        let (next_seq, completed) = (self.last_read_seq + 1, self.pending.completed_early());
+        self.handover.add(next_seq, self.pending.unfinished(), completed);
+        *self.sender.status.handover.lock() = std::mem::take(&mut self.handover);
     }
 }

@@ -77,6 +77,12 @@ impl PendingMessages {
         candidates.min_by_key(|message| message.seq)
     }
 
+    /// The sequence numbers of the messages that are not completed.
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = u64> {
+        let in_window = self.window.iter().filter(|message| !message.can_leave_window);
+        in_window.chain(self.held.values()).map(|message| message.seq)
+    }
+
     /// The number of completed messages that are newer than [`Self::oldest`].
     pub(super) fn completed_early(&self) -> u64 {
         self.oldest().map_or(0, |oldest| self.completed - oldest.number)
