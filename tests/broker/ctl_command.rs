@@ -66,7 +66,7 @@ impl Ctl {
 
     /// Expects this exit code and a message on standard error.
     #[track_caller]
-    fn fails(&self, arguments: &[&str], code: i32, message: &str) {
+    pub(crate) fn fails(&self, arguments: &[&str], code: i32, message: &str) {
         let output = self.run_with(arguments, "");
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));

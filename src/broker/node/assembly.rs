@@ -16,7 +16,7 @@ use sluice_routing::{
 };
 use sluice_rules::RuleStore;
 use sluice_security::Security;
-use sluice_server::integrations::Integrations;
+use sluice_server::integrations::{Integrations, UnlistedLetters};
 use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
@@ -118,11 +118,13 @@ impl Node {
         let births = Births::new(&stores.history, &routing.retained, &router, security.tenants());
         let payloads = Payloads::new(Arc::clone(&schemas), births);
         let history = Arc::<History>::default();
+        let unlisted_letters = Arc::<UnlistedLetters>::default();
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
             Arc::clone(&history_setting) as _,
             Arc::new(erasures.clone()),
+            Arc::clone(&unlisted_letters) as _,
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
             schemas,
@@ -146,6 +148,7 @@ impl Node {
             config.integrations.clone(),
             Arc::clone(&stores.tables),
             Some(Arc::clone(&payloads)),
+            unlisted_letters,
         )?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;

@@ -3,6 +3,7 @@
 
 mod accounting;
 mod data;
+mod dead_letters;
 mod failures;
 mod routes;
 

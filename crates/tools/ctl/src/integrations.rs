@@ -19,8 +19,7 @@ use super::paging::LimitArgs;
 
 type Result<T> = std::result::Result<T, CtlError>;
 
-/// One page of this size holds all integrations, or all dead letters of one integration, because
-/// the broker limits their number.
+/// One page of this size holds all integrations, because the broker limits their number.
 const FULL_PAGE_SIZE: &str = "1000";
 
 pub(crate) fn integrations(
@@ -172,11 +171,13 @@ fn show(integration: &Value, output: &Output) -> Result<()> {
         ("error", text(&status["error"])),
         ("sent", text(sent(integration))),
         ("received", if is_bridge { text(&status["received"]) } else { String::new() }),
+        ("skipped", text(&status["skipped"])),
         ("waiting", text(&status["lagMessages"])),
         ("oldest waiting", oldest_age(status)),
         ("limit used (%)", text(&status["limitUsedPercent"])),
         ("data loss", data_loss(status)),
         ("lost", text(&status["lost"])),
+        ("rejected so far", text(&status["rejected"])),
         ("rejected", text(&integration["deadLetters"])),
     ];
     show_facts(&facts, output)?;
@@ -313,26 +314,47 @@ fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) ->
     let query = args.number.map(|number| format!("?number={number}")).unwrap_or_default();
     if args.send {
         let sent = client.post(&format!("{path}/send{query}"), &json!({}))?;
-        let count = sent["count"].as_u64().unwrap_or(0);
-        let selected = letter.map_or(integration["deadLetters"].as_u64().unwrap_or(0), |_| 1);
-        if count < selected {
-            let rejected = selected - count;
-            return Err(CtlError::Other(format!("{count} sent, {rejected} rejected again")));
+        let [count, rejected, excluded] =
+            ["count", "rejected", "excluded"].map(|name| sent[name].as_u64().unwrap_or(0));
+        let mut summary = format!("{count} sent");
+        if rejected > 0 {
+            summary += &format!(", {rejected} rejected again");
         }
-        return output.value(&sent, |output| output.line(&format!("{count} sent")));
+        if excluded > 0 {
+            summary += &format!(", {excluded} kept because the settings exclude them");
+        }
+        if rejected + excluded > 0 {
+            return Err(CtlError::Other(summary));
+        }
+        return output.value(&sent, |output| output.line(&summary));
     }
     if args.delete {
-        client.delete(&format!("{path}{query}"), &[])?;
-        return output.notice("deleted");
+        let deleted = client.delete_and_read(&format!("{path}{query}"), &[])?;
+        return output.notice(&format!("{} deleted", text(&deleted["count"])));
     }
     match letter {
         Some(letter) => output.value(&letter, |output| show_dead_letter(&letter, output)),
-        None => list_dead_letters(client, &path, output),
+        None => list_dead_letters(client, &path, &integration, output),
+    }
+}
+
+/// Returns all listed dead letters as one page. The broker limits their number.
+fn load_dead_letters(client: &mut Client, path: &str) -> Result<Value> {
+    let (mut letters, mut number) = (Vec::new(), 0);
+    loop {
+        let query = [("pageSize", FULL_PAGE_SIZE), ("page", &number.to_string())];
+        let mut page = client.get(path, &query)?;
+        letters.extend(page["data"].as_array_mut().map(std::mem::take).unwrap_or_default());
+        if page["hasNext"] != true {
+            page["data"] = Value::Array(letters);
+            return Ok(page);
+        }
+        number += 1;
     }
 }
 
 fn find_dead_letter(client: &mut Client, path: &str, number: u64) -> Result<Value> {
-    let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
+    let page = load_dead_letters(client, path)?;
     let found =
         page["data"].as_array().into_iter().flatten().find(|letter| letter["number"] == number);
     found.cloned().ok_or_else(|| CtlError::NotFound(format!("dead letter {number} not found")))
@@ -358,8 +380,13 @@ fn show_dead_letter(letter: &Value, output: &Output) -> Result<()> {
     show_facts(&facts, output)
 }
 
-fn list_dead_letters(client: &mut Client, path: &str, output: &Output) -> Result<()> {
-    let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
+fn list_dead_letters(
+    client: &mut Client,
+    path: &str,
+    integration: &Value,
+    output: &Output,
+) -> Result<()> {
+    let page = load_dead_letters(client, path)?;
     let time = |letter: &Value| output.time(&letter["rejectedTime"]);
     let columns: [TableColumn<'_>; 5] = [
         ("TIME", &time),
@@ -368,7 +395,13 @@ fn list_dead_letters(client: &mut Client, path: &str, output: &Output) -> Result
         ("CLIENT", &field("clientId")),
         ("REASON", &field("reason")),
     ];
-    output.table(&page, &columns)
+    output.table(&page, &columns)?;
+    match integration["unlistedDeadLetters"].as_u64() {
+        None | Some(0) => Ok(()),
+        Some(count) => {
+            output.note(&format!("{count} more are not listed; --send and --delete include them"))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use sluice_accounts::Role;
 use sluice_server::integrations::{
     DeadLetter, Draft, Example, Integration, IntegrationError, IntegrationState, Integrations,
-    StatusView, hide_private_settings, public_error, public_reason, without_response_body,
+    Resent, StatusView, hide_private_settings, public_error, public_reason, without_response_body,
 };
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
@@ -128,11 +128,15 @@ struct IntegrationView {
     status: Option<StatusBody>,
     /// The number of stored messages that the target has rejected.
     dead_letters: usize,
+    /// How many of those are too many to list. They stay in the queue, within its retention limits.
+    /// A request to send or delete all rejected messages includes them.
+    unlisted_dead_letters: usize,
     /// Only after saving: why the connection test was inconclusive, or which field a schema lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
 
+/// Each queued message counts in one of `sent`, `skipped`, `rejected`, `lost` and `lagMessages`.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct StatusBody {
@@ -151,7 +155,7 @@ struct StatusBody {
     /// Messages that were not sent because the integration's settings exclude them. An MQTT bridge
     /// also skips messages that have expired or would loop.
     skipped: u64,
-    /// Messages that the target has rejected.
+    /// Messages that the target has rejected, except those that were lost later.
     rejected: u64,
     /// Whether messages are held because the target has rejected all recent ones.
     rejecting: bool,
@@ -162,7 +166,8 @@ struct StatusBody {
     /// Requests that were retried.
     retries: u64,
     /// Messages that were dropped before they were sent, because of the limits in
-    /// `configuration.retention`. For a source: records that Kafka deleted before they were read.
+    /// `configuration.retention` or those of the rejected messages. For a source, also records that
+    /// Kafka deleted before they were read.
     lost: u64,
     /// Messages waiting to be sent, or the uncommitted records of a source.
     lag_messages: u64,
@@ -194,7 +199,7 @@ impl StatusBody {
             next_attempt,
             sent: status.sent,
             skipped: status.skipped,
-            rejected: status.rejected,
+            rejected: status.rejected.saturating_sub(status.discarded),
             rejecting: status.is_rejecting,
             received: status.received,
             notices: status.notices,
@@ -258,6 +263,17 @@ struct CountBody {
     count: usize,
 }
 
+#[derive(Serialize, ToSchema)]
+struct ResentBody {
+    /// The messages that the target has accepted. Only these are removed from the list.
+    count: usize,
+    /// The messages that the target has rejected again.
+    rejected: usize,
+    /// The messages that were not sent, because the integration's settings now exclude them, or
+    /// because they have expired.
+    excluded: usize,
+}
+
 impl From<IntegrationError> for ApiError {
     fn from(error: IntegrationError) -> Self {
         let status = match &error {
@@ -285,6 +301,7 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     IntegrationView {
         status: own_status.or_else(reported_by_other_node),
         dead_letters: integrations.dead_letters().count(&integration.id),
+        unlisted_dead_letters: integrations.dead_letters().unlisted_count(&integration.id),
         hidden: integrations.secret_pointers(&integration.id),
         id: integration.id,
         created_time: integration.created_time,
@@ -576,23 +593,23 @@ fn dead_letter_view(
     }
 }
 
-/// Sends rejected messages again, and removes them from the list if the target accepts them or the
-/// integration's settings now exclude them. Returns how many were removed.
+/// Sends rejected messages again, and removes those that the target accepts. All others stay.
 #[utoipa::path(post, path = "/api/integration/{id}/dead-letters/send", tag = "integrations",
     params(("id" = String, Path), DeadLetterSelection),
-    responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]
+    responses((status = 200, body = ResentBody), (status = 404, body = ErrorBody)))]
 async fn send_dead_letters(
     State(api): State<Arc<Api>>,
     by: Administrator,
     Path(id): Path<String>,
     QueryParams(selection): QueryParams<DeadLetterSelection>,
-) -> Result<Json<CountBody>, ApiError> {
+) -> Result<Json<ResentBody>, ApiError> {
     let numbers = selection.number.as_ref().map(std::slice::from_ref);
     let integration = api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
     // Even an attempt that fails or is cancelled may have sent some messages.
     by.log_change("resend of rejected messages requested", &integration.name);
-    let count = api.integrations.dead_letters().send(&id, numbers).await?;
-    Ok(Json(CountBody { count }))
+    let Resent { sent, rejected, excluded } =
+        api.integrations.dead_letters().send(&id, numbers).await?;
+    Ok(Json(ResentBody { count: sent, rejected, excluded }))
 }
 
 /// Deletes rejected messages. Returns how many were deleted.

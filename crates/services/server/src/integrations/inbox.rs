@@ -17,9 +17,10 @@ use sluice_storage::{BatchBuilder, MessageKind, MessageRef, MessageView, Publish
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
 use super::error::RESTART_DELAY;
+use super::letter::DeadLetter;
 use super::local_publisher::{to_published, to_server};
 use super::status::{IntegrationState, SharedStatus};
-use super::store::{DeadLetter, Store};
+use super::store::Store;
 use super::worker::{set_decoded, to_target_message};
 
 /// How often the target's notices are copied to the status.

@@ -20,6 +20,7 @@ use super::settings::IntegrationSettings;
 use super::store::{Integration, Store};
 use super::supervisor::Supervisor;
 use super::targets::Targets;
+use super::unlisted::UnlistedLetters;
 use super::validation::{Draft, ValidatedDraft, validate_among};
 
 /// How long a connection test or the sending of an example message may take. It is longer than the
@@ -46,11 +47,13 @@ impl Integrations {
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
         payloads: Option<Arc<Payloads>>,
+        unlisted: Arc<UnlistedLetters>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(
             tables,
             Arc::clone(sessions.wanted_events()),
             sessions.integrations().erasures().clone(),
+            unlisted,
         )?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
@@ -322,7 +325,8 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations = Integrations::load(&node.sessions, Default::default(), tables, None);
+        let integrations =
+            Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default());
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft).await.expect("it is stored").id;

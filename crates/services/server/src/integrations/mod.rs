@@ -8,9 +8,10 @@
 //!
 //! In a cluster, an integration runs on the node that owns its session.
 //!
-//! The `store` holds the integrations and their dead letters. The `supervisor` runs a `worker` for
-//! each integration of this node, and follows the changes in the store. Administrators make these
-//! changes through `manage`, after `validation`, and resend messages through `dead_letters`.
+//! The `store` holds the integrations and their dead letters, each either as a listed `letter` or as
+//! an `unlisted` place in the queue. The `supervisor` runs a `worker` for each integration of this
+//! node, and follows the changes in the store. Administrators make these changes through `manage`,
+//! after `validation`, and resend messages through `dead_letters`.
 //! A `source` needs no worker, because its messages wait in the other system.
 //!
 //! # Tasks
@@ -27,6 +28,7 @@ mod error;
 mod example;
 mod handover;
 mod inbox;
+mod letter;
 mod local_publisher;
 mod manage;
 mod offline;
@@ -39,6 +41,7 @@ mod store;
 mod supervisor;
 mod targets;
 mod trend;
+mod unlisted;
 mod validation;
 mod worker;
 
@@ -47,13 +50,15 @@ mod tests;
 
 pub use sluice_integrations::{hide_private_settings, without_response_body};
 
-pub use self::dead_letters::DeadLetters;
+pub use self::dead_letters::{DeadLetters, Resent};
 pub use self::error::IntegrationError;
 pub use self::example::Example;
+pub use self::letter::DeadLetter;
 pub use self::manage::Integrations;
 pub use self::offline::{OfflineIntegrations, PreparedIntegration};
 pub use self::public_errors::{public_error, public_reason};
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
-pub use self::store::{DeadLetter, Integration};
+pub use self::store::Integration;
 pub use self::supervisor::Supervisor;
+pub use self::unlisted::UnlistedLetters;
 pub use self::validation::Draft;

@@ -15,9 +15,10 @@ use sluice_telemetry::clock;
 use tokio_util::sync::CancellationToken;
 
 use super::error::RESTART_DELAY;
+use super::letter::DeadLetter;
 use super::settings::IntegrationSettings;
 use super::status::{IntegrationState, SharedStatus};
-use super::store::{DeadLetter, Integration, Store};
+use super::store::{Integration, Store};
 
 pub(super) struct Source<'a> {
     pub(super) integration: &'a Integration,

@@ -70,6 +70,8 @@ pub(super) struct SharedStatus {
     /// Messages that were deliberately not sent, for example because of the `condition` setting.
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
+    /// Dead letters that the limits have removed.
+    pub(super) discarded: AtomicU64,
     rejections_in_a_row: AtomicUsize,
     /// Messages that a bridge or a source has received and stored.
     pub(super) received: AtomicU64,
@@ -108,13 +110,16 @@ pub struct StatusView {
     pub sent: u64,
     pub skipped: u64,
     pub rejected: u64,
+    /// Dead letters that the limits have removed. They count in both `rejected` and `lost`.
+    #[serde(default)]
+    pub discarded: u64,
     /// Whether messages are held because the target has rejected all recent ones.
     #[serde(default)]
     pub is_rejecting: bool,
     #[serde(default)]
     pub received: u64,
     pub retries: u64,
-    /// Messages that were dropped unsent because the queue exceeded its retention limits.
+    /// Messages that were dropped unsent because of the limits of the queue or the dead letters.
     pub lost: u64,
     /// Messages that have not been sent yet.
     pub lag_messages: u64,
@@ -303,7 +308,8 @@ impl SharedStatus {
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = *self.progress.lock();
-        let lost = progress.lost.saturating_sub(self.spared.lock().count());
+        let discarded = read(&self.discarded);
+        let lost = progress.lost.saturating_sub(self.spared.lock().count()) + discarded;
         let (lag_messages, lag_ms) = self.lag();
         let limits = settings.retention;
         // The retention limits do not apply to the records of a source.
@@ -327,6 +333,7 @@ impl SharedStatus {
             sent: read(&self.sent),
             skipped: read(&self.skipped),
             rejected: read(&self.rejected),
+            discarded,
             is_rejecting,
             received: read(&self.received),
             retries: read(&self.retries),

@@ -2,9 +2,10 @@
 //! of a cluster share this data.
 //!
 //! An integration's key is its ID. A dead letter's key is `<integration ID>/<number>`, where the
-//! number is [`DeadLetter::number`].
+//! number is [`DeadLetter::number`]. The [unlisted](super::unlisted) dead letters have other rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,32 +13,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_integrations::{Starts, hide_secrets, receive_filters};
+use sluice_integrations::{Starts, hide_secrets, is_source, receive_filters};
 use sluice_limits::BATCH_BYTES;
-use sluice_session::WantedEvents;
+use sluice_session::{WantedEvents, integration_client};
 use sluice_storage::{
-    AppendOutcome, Batch, Durability, Erasures, MessageRef, Position, Row, StorageError, Table,
+    AppendOutcome, Durability, Erasures, MessageRef, Position, Row, StorageError, Table,
     TableObserver, TableStore, decode_row, encode_row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
-
-use super::settings::event_types;
 use tokio::sync::watch;
 
-/// The maximum number and total size of one integration's dead letters. Above either limit, the
-/// oldest are deleted.
-const MAX_DEAD_LETTERS: usize = 1000;
-const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
-/// The reason for a rejection is cut off at this length, because it can quote the payload. In a
-/// cluster, the reason and the message must fit into one Kafka record.
-const MAX_REASON_CHARS: usize = 1000;
-/// Added to the number of a dead letter if another message already has that number. The step is
-/// small enough that JavaScript clients of the REST API can still represent the sum exactly.
-///
-/// [`DeadLetter::queue_seq`] is correct only for sequence numbers below this value. In a cluster,
-/// a queue can eventually reach it, because each Kafka record uses up 2500 sequence numbers. A
-/// resent dead letter then gets a different message ID (docs/decisions/032).
-const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
+use super::letter::{DeadLetter, Origin};
+use super::settings::event_types;
+use super::unlisted::{Place, UnlistedLetters, chunk_row};
 
 /// The maximum length of [`Integration::removed_receive_filters`]. The oldest are dropped first.
 const MAX_REMOVED_FILTERS: usize = 1000;
@@ -111,67 +99,13 @@ pub(super) struct StoredIntegration {
     pub(super) revision: Position,
 }
 
-#[derive(Serialize, Deserialize)]
-struct DeadLetterRow {
-    reason: String,
-    failed_ms: u64,
-    /// An encoded [`Batch`] that contains only this message.
-    batch: Vec<u8>,
-}
-
-/// A message that the target has rejected.
-#[derive(Clone, Debug)]
-pub struct DeadLetter {
-    /// Identifies the letter. It is the message's sequence number in the integration's queue, plus
-    /// a multiple of `REUSED_NUMBER_STEP` if another letter already had that number.
-    pub number: u64,
-    pub reason: String,
-    pub failed_ms: u64,
-    pub message: MessageRef,
-}
-
-impl DeadLetter {
-    /// The sequence number in the integration's queue, which is part of the message's ID.
-    pub(super) fn queue_seq(&self) -> u64 {
-        self.number % REUSED_NUMBER_STEP
-    }
-
-    fn has_same_message(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.message, &other.message);
-        self.queue_seq() == other.queue_seq()
-            && ours.batch().received_at_ms() == theirs.batch().received_at_ms()
-            && ours.view().topic == theirs.view().topic
-            && ours.view().payload == theirs.view().payload
-    }
-
-    /// Returns a copy whose number no other message in `existing` has. Sequence numbers can recur,
-    /// because a restored cluster numbers the queue from 1 again.
-    fn with_unique_number(&self, existing: &[Arc<Self>]) -> Self {
-        if let Some(same) = existing.iter().find(|old| old.has_same_message(self)) {
-            return Self { number: same.number, ..self.clone() };
-        }
-        let mut number = self.number;
-        while existing.iter().any(|old| old.number == number) {
-            number += REUSED_NUMBER_STEP;
-        }
-        Self { number, ..self.clone() }
-    }
-
-    fn stored_reason(&self) -> &str {
-        let end = self.reason.char_indices().nth(MAX_REASON_CHARS);
-        end.map_or(self.reason.as_str(), |(index, _)| &self.reason[..index])
-    }
-
-    fn bytes(&self) -> usize {
-        self.stored_reason().len() + self.message.batch().memory()
-    }
-}
-
 /// The decoded rows of the integrations table.
 #[derive(Default)]
 struct IntegrationRows {
     integrations: BTreeMap<String, Arc<StoredIntegration>>,
     dead_letters: BTreeMap<String, BTreeMap<u64, Arc<DeadLetter>>>,
+    /// The dead letters that the limits have removed, until the integration's status counts them.
+    discarded: BTreeMap<String, u64>,
 }
 
 pub(super) struct Store {
@@ -179,8 +113,9 @@ pub(super) struct Store {
     state: Mutex<IntegrationRows>,
     wanted_events: Arc<WantedEvents>,
     erasures: Erasures,
-    /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
-    /// letters, and together exceed the limits.
+    unlisted: Arc<UnlistedLetters>,
+    /// Held while dead letters are added, or unlisted ones removed. Otherwise, parallel requests
+    /// would remove the same letters, and together exceed the limits.
     adding: tokio::sync::Mutex<()>,
     change_lock: tokio::sync::Mutex<()>,
     /// Notifies when an integration is saved or deleted, but not when its dead letters change.
@@ -204,7 +139,7 @@ fn decode_integration(value: &[u8]) -> Result<Integration, StorageError> {
 impl Store {
     /// Loads the table, and follows its changes.
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
-        Self::load_with(tables, Arc::default(), Erasures::default())
+        Self::load_with(tables, Arc::default(), Erasures::default(), Arc::default())
     }
 
     /// Also keeps `wanted_events` up to date, and has no dead letters of erased messages.
@@ -212,6 +147,7 @@ impl Store {
         tables: Arc<dyn TableStore>,
         wanted_events: Arc<WantedEvents>,
         erasures: Erasures,
+        unlisted: Arc<UnlistedLetters>,
     ) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
@@ -220,6 +156,7 @@ impl Store {
             state,
             wanted_events,
             erasures,
+            unlisted,
             adding,
             change_lock: tokio::sync::Mutex::default(),
             changed: watch::Sender::default(),
@@ -280,7 +217,10 @@ impl Store {
                 let stored = Arc::new(StoredIntegration { integration, revision });
                 state.integrations.insert(id.to_owned(), stored);
             }
-            None => drop(state.integrations.remove(id)),
+            None => {
+                state.integrations.remove(id);
+                state.discarded.remove(id);
+            }
         }
         let configurations = state.integrations.values().map(|one| &one.integration.configuration);
         let wanted: Vec<_> = configurations.flat_map(event_types).flatten().collect();
@@ -296,14 +236,11 @@ impl Store {
         number: u64,
         value: Option<&[u8]>,
     ) -> Result<(), StorageError> {
+        let letter = value.map(|value| DeadLetter::decode(number, value)).transpose()?;
         let mut state = self.state.lock();
         let letters = state.dead_letters.entry(id.to_owned()).or_default();
-        match value {
-            Some(value) => {
-                let DeadLetterRow { reason, failed_ms, batch } = decode_row(value, "dead letter")?;
-                let message = MessageRef::new(Arc::new(Batch::parse(Bytes::from(batch))?), 0);
-                letters.insert(number, Arc::new(DeadLetter { number, reason, failed_ms, message }));
-            }
+        match letter {
+            Some(letter) => drop(letters.insert(number, Arc::new(letter))),
             None => drop(letters.remove(&number)),
         }
         if letters.is_empty() {
@@ -355,12 +292,14 @@ impl Store {
     pub(super) async fn delete(&self, id: &str) -> Result<(), StorageError> {
         let numbers = self.dead_letters(id).into_iter().map(|letter| letter.number);
         let letters = numbers.map(|number| row(dead_letter_key(id, number), None));
-        self.put(std::iter::once(row(id.to_owned(), None)).chain(letters).collect()).await
+        let mut rows = vec![row(id.to_owned(), None)];
+        rows.extend(letters.chain(self.unlisted.trimming_rows(id, 0..0).0));
+        self.put_in_parts(rows).await
     }
 
     /// Deletes the dead letters of integrations that no longer exist, and those of erased messages.
     pub(super) async fn delete_orphans(&self) -> Result<(), StorageError> {
-        let rows: Vec<Row> = {
+        let mut rows: Vec<Row> = {
             let state = self.state.lock();
             let keys = state.dead_letters.iter().flat_map(|(id, letters)| {
                 let is_gone = !state.integrations.contains_key(id);
@@ -370,10 +309,15 @@ impl Store {
             });
             keys.map(|key| row(key, None)).collect()
         };
+        for id in self.unlisted.ids() {
+            if self.get(&id).is_none() {
+                rows.extend(self.unlisted.trimming_rows(&id, 0..0).0);
+            }
+        }
         self.put_in_parts(rows).await
     }
 
-    /// The dead letters of an integration, oldest first.
+    /// The listed dead letters of an integration, oldest first.
     pub(super) fn dead_letters(&self, id: &str) -> Vec<Arc<DeadLetter>> {
         let state = self.state.lock();
         let mut letters: Vec<Arc<DeadLetter>> =
@@ -385,17 +329,16 @@ impl Store {
         letters
     }
 
-    pub(super) fn dead_letter_count(&self, id: &str) -> usize {
-        let state = self.state.lock();
-        let letters = state.dead_letters.get(id).into_iter().flat_map(BTreeMap::values);
-        letters.filter(|letter| !self.is_erased(&letter.message)).count()
+    pub(super) fn unlisted(&self) -> &UnlistedLetters {
+        &self.unlisted
     }
 
-    /// Whether a dead letter of this size would leave half of the limits free.
-    pub(super) fn has_room(&self, id: &str, bytes: usize) -> bool {
-        let letters = self.dead_letters(id);
-        let used: usize = letters.iter().map(|letter| letter.bytes()).sum();
-        letters.len() < MAX_DEAD_LETTERS / 2 && used + bytes <= MAX_DEAD_LETTER_BYTES / 2
+    /// Includes the unlisted letters.
+    pub(super) fn dead_letter_count(&self, id: &str) -> usize {
+        let unlisted = self.unlisted.count(id);
+        let state = self.state.lock();
+        let letters = state.dead_letters.get(id).into_iter().flat_map(BTreeMap::values);
+        unlisted + letters.filter(|letter| !self.is_erased(&letter.message)).count()
     }
 
     /// Received messages have no sequence numbers, so their dead letters count on from this number.
@@ -405,50 +348,53 @@ impl Store {
         numbers.fold(sluice_telemetry::clock::wall_ms(), u64::max)
     }
 
-    /// Stores rejected messages, and deletes the oldest ones above the limits.
+    /// Stores rejected messages. If the list is full, older letters leave it. Those from the queue
+    /// become unlisted, and received ones are discarded.
     pub(super) async fn add_dead_letters(
         &self,
         id: &str,
         new: &[DeadLetter],
     ) -> Result<(), StorageError> {
         let _guard = self.adding.lock().await;
-        let existing = self.dead_letters(id);
-        let new = new.iter().filter(|new| !self.is_erased(&new.message));
-        let new: Vec<DeadLetter> = new.map(|new| new.with_unique_number(&existing)).collect();
-        let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
-        all.retain(|letter| new.iter().all(|new| new.number != letter.number));
-        all.extend(&new);
-        // Keep the newest letters that fit, but at least one.
-        let mut count = 0;
-        let mut bytes = 0;
-        let kept = all.iter().rev().take_while(|letter| {
-            count += 1;
-            bytes += letter.bytes();
-            count <= MAX_DEAD_LETTERS && (bytes <= MAX_DEAD_LETTER_BYTES || count == 1)
-        });
-        let removed_count = all.len() - kept.count();
-        let (removed, kept) = all.split_at(removed_count);
-        let is_new = |letter: &DeadLetter| new.iter().any(|new| std::ptr::eq(new, letter));
-        let additions = kept.iter().filter(|letter| is_new(letter)).map(|letter| {
-            let stored = DeadLetterRow {
-                reason: letter.stored_reason().to_owned(),
-                failed_ms: letter.failed_ms,
-                batch: letter.message.detached().batch().body().to_vec(),
-            };
-            row(dead_letter_key(id, letter.number), Some(encode_row(&stored)))
-        });
-        let mut rows: Vec<Row> = additions.collect();
-        let deletions = removed.iter().filter(|letter| !is_new(letter));
-        rows.extend(deletions.map(|letter| row(dead_letter_key(id, letter.number), None)));
+        let (rows, discarded) = self.rows_to_add(id, new);
         self.put_in_parts(rows).await?;
-        for letter in removed {
-            let reason = DropReason::DeliveryFailed;
-            let direction = Direction::Outbound;
-            let client_id = sluice_session::integration_client(id);
-            let topic = letter.message.view().topic;
-            record_dropped(reason, direction, client_id.as_str(), topic, 1);
+        for message in discarded {
+            self.count_discarded(id, message.view().topic, 1);
         }
         Ok(())
+    }
+
+    /// Also returns the messages that the rows discard.
+    fn rows_to_add(&self, id: &str, new: &[DeadLetter]) -> (Vec<Row>, Vec<MessageRef>) {
+        let existing = self.dead_letters(id);
+        let seqs = BTreeSet::from_iter(new.iter().map(DeadLetter::queue_seq));
+        let same_seq =
+            Vec::from_iter(existing.iter().filter(|old| seqs.contains(&old.queue_seq())).cloned());
+        // After a crash or a rewind, the target rejects messages again.
+        let known = self.unlisted.find(id, &seqs);
+        let new = new
+            .iter()
+            .filter(|new| !self.is_erased(&new.message) && !known.contains(&Place::of(new)));
+        let new: Vec<DeadLetter> = new.map(|new| new.with_unique_number(&same_seq)).collect();
+        let numbers = BTreeSet::from_iter(new.iter().map(|letter| letter.number));
+        let old = existing.iter().map(|old| &**old).filter(|old| !numbers.contains(&old.number));
+
+        let has_no_queue = self.get(id).is_some_and(|it| is_source(&it.integration.r#type));
+        let own_id = integration_client(id);
+        let (received, queued): (Vec<&DeadLetter>, Vec<&DeadLetter>) = old
+            .chain(&new)
+            .partition(|it| has_no_queue || it.message.batch().publisher().client_id == own_id);
+        let (discarded, unlisted) =
+            (Origin::Received.excess(&received), Origin::Queue.excess(&queued));
+        let leaving = BTreeSet::from_iter(discarded.iter().chain(&unlisted).map(|it| it.number));
+
+        let listed = new.iter().filter(|letter| !leaving.contains(&letter.number));
+        let mut rows =
+            Vec::from_iter(listed.map(|it| row(dead_letter_key(id, it.number), Some(it.encode()))));
+        // A crash can lose the last rows, so the places precede the deletions.
+        rows.extend((!unlisted.is_empty()).then(|| self.unlisted.new_row(id, &unlisted)));
+        rows.extend(leaving.iter().map(|number| row(dead_letter_key(id, *number), None)));
+        (rows, discarded.iter().map(|letter| letter.message.clone()).collect())
     }
 
     pub(super) async fn delete_dead_letters(
@@ -456,8 +402,55 @@ impl Store {
         id: &str,
         numbers: &[u64],
     ) -> Result<(), StorageError> {
-        self.put(numbers.iter().map(|number| row(dead_letter_key(id, *number), None)).collect())
-            .await
+        let rows = numbers.iter().map(|number| row(dead_letter_key(id, *number), None)).collect();
+        self.put_in_parts(rows).await
+    }
+
+    /// Deletes unlisted letters from one chunk. `seqs` must be sorted.
+    pub(super) async fn delete_unlisted(
+        &self,
+        id: &str,
+        chunk: u64,
+        seqs: &[u64],
+    ) -> Result<(), StorageError> {
+        let _guard = self.adding.lock().await;
+        let mut places = self.unlisted.places(id, chunk);
+        places.retain(|place| seqs.binary_search(&place.seq).is_err());
+        self.put(vec![chunk_row(id, chunk, &places)]).await
+    }
+
+    /// Deletes the unlisted letters whose sequence number is outside `kept`. Returns their number.
+    pub(super) async fn trim_unlisted(
+        &self,
+        id: &str,
+        kept: Range<u64>,
+    ) -> Result<usize, StorageError> {
+        let _guard = self.adding.lock().await;
+        let (rows, removed) = self.unlisted.trimming_rows(id, kept);
+        self.put_in_parts(rows).await?;
+        Ok(removed)
+    }
+
+    /// Discards the unlisted letters whose messages have left a queue that begins at `first_seq`.
+    pub(super) async fn expire_unlisted(&self, id: &str, first_seq: u64) {
+        match self.trim_unlisted(id, first_seq..u64::MAX).await {
+            Ok(0) => {}
+            Ok(count) => self.count_discarded(id, "", count as u64),
+            Err(error) => {
+                tracing::debug!(integration = id, %error, "cannot delete dead letters; will retry");
+            }
+        }
+    }
+
+    fn count_discarded(&self, id: &str, topic: &str, count: u64) {
+        let (reason, client_id) = (DropReason::DeliveryFailed, integration_client(id));
+        record_dropped(reason, Direction::Outbound, client_id.as_str(), topic, count);
+        *self.state.lock().discarded.entry(id.to_owned()).or_default() += count;
+    }
+
+    /// How many dead letters the limits have removed since the last call.
+    pub(super) fn take_discarded(&self, id: &str) -> u64 {
+        self.state.lock().discarded.remove(id).unwrap_or(0)
     }
 }
 
@@ -483,9 +476,22 @@ mod tests {
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
     use super::*;
+    use crate::integrations::letter::{MAX_LISTED_BYTES, MAX_REASON_CHARS, MIN_LETTER_BYTES};
+
+    const MAX_LISTED: u64 = (MAX_LISTED_BYTES / MIN_LETTER_BYTES) as u64;
+
+    fn store_with_unlisted(storage: &Memory) -> Arc<Store> {
+        let (tables, unlisted) = (storage.stores().tables, Arc::<UnlistedLetters>::default());
+        tables.observe(Table::Settings, Arc::clone(&unlisted) as _);
+        Store::load_with(tables, Arc::default(), Erasures::default(), unlisted).expect("valid rows")
+    }
 
     fn dead_letter(number: u64) -> DeadLetter {
-        let client_id = ClientId::new("publisher");
+        letter_from("publisher", "t", number)
+    }
+
+    fn letter_from(client_id: &str, topic: &str, number: u64) -> DeadLetter {
+        let client_id = ClientId::new(client_id);
         let publisher =
             Publisher { client_id, incarnation: Incarnation::new(1), epoch: Epoch::new(1) };
         let mut batch = BatchBuilder::new(Arc::new(publisher), 1);
@@ -495,7 +501,7 @@ mod tests {
             retain: false,
             packet_id: None,
             expiry_s: None,
-            topic: "t",
+            topic,
             properties: &[],
             payload: b"1",
         });
@@ -539,14 +545,49 @@ mod tests {
     async fn parallel_rejections_do_not_exceed_the_limit() {
         let storage = Memory::new(MemoryConfig::default());
         storage.set_faults(Faults { delay: Duration::from_millis(100), ..Faults::default() });
-        let store = Store::load(storage.stores().tables).expect("valid rows");
-        let [first, second] = [1..700, 700..1400].map(|seqs| Vec::from_iter(seqs.map(dead_letter)));
+        let store = store_with_unlisted(&storage);
+        let [first, second] =
+            [0..7000, 7000..14_000].map(|seqs| Vec::from_iter(seqs.map(dead_letter)));
         tokio::try_join!(
             store.add_dead_letters("id", &first),
             store.add_dead_letters("id", &second)
         )
         .expect("they are stored");
-        assert_eq!(store.dead_letter_count("id"), MAX_DEAD_LETTERS);
+        assert!(store.dead_letters("id").len() as u64 <= MAX_LISTED);
+        assert_eq!(store.dead_letter_count("id"), 14_000);
+        store.delete_orphans().await.expect("they are deleted");
+        assert_eq!(store.dead_letter_count("id"), 0);
+    }
+
+    /// INT-3
+    #[tokio::test]
+    async fn letters_that_leave_the_list_last_as_long_as_their_messages() {
+        let storage = Memory::new(MemoryConfig::default());
+        let store = store_with_unlisted(&storage);
+        store.add_dead_letters("id", &[letter_from("shop", "t", 1)]).await.expect("it is stored");
+        let flood = Vec::from_iter((2..=10_000).map(dead_letter));
+        // The second round follows a rewind.
+        for part in flood.chunks(2500).chain(flood.chunks(2500)) {
+            store.add_dead_letters("id", part).await.expect("they are stored");
+        }
+        assert_eq!(store.dead_letters("id")[0].number, 1);
+        assert_eq!((store.dead_letter_count("id"), store.take_discarded("id")), (10_000, 0));
+        store.expire_unlisted("id", 102).await;
+        assert_eq!((store.dead_letter_count("id"), store.take_discarded("id")), (9900, 100));
+    }
+
+    /// INT-3: a bridge is the publisher of the messages that it has received.
+    #[tokio::test]
+    async fn received_letters_give_way_only_to_those_of_their_topic() {
+        let storage = Memory::new(MemoryConfig::default());
+        let store = store_with_unlisted(&storage);
+        let bridge = integration_client("id");
+        let mut letters = vec![dead_letter(1), letter_from(bridge.as_str(), "order", 2)];
+        letters.extend((0..MAX_LISTED + 9).map(|n| letter_from(bridge.as_str(), "meter", 3 + n)));
+        store.add_dead_letters("id", &letters).await.expect("they are stored");
+        let numbers = Vec::from_iter(store.dead_letters("id").iter().map(|letter| letter.number));
+        assert_eq!(numbers[..3], [1, 2, 13]);
+        assert_eq!((store.unlisted.count("id"), store.take_discarded("id")), (0, 10));
     }
 
     /// A letter for a message with this payload, rejected later than those of [`dead_letter`].
@@ -578,10 +619,10 @@ mod tests {
 
     /// INT-3: after the restore of a cluster, the newest letters can have the lowest numbers.
     #[tokio::test]
-    async fn the_oldest_dead_letters_are_evicted_whatever_their_numbers() {
+    async fn the_oldest_dead_letters_leave_the_list_whatever_their_numbers() {
         let storage = Memory::new(MemoryConfig::default());
         let store = Store::load(storage.stores().tables).expect("an empty table");
-        let restored: Vec<_> = (100..100 + MAX_DEAD_LETTERS as u64).map(dead_letter).collect();
+        let restored: Vec<_> = (100..100 + MAX_LISTED).map(dead_letter).collect();
         store.add_dead_letters("id", &restored).await.expect("they are stored");
         for number in [1, 2] {
             store
@@ -591,8 +632,8 @@ mod tests {
         }
         let numbers: Vec<u64> =
             store.dead_letters("id").iter().map(|letter| letter.number).collect();
-        assert_eq!(numbers[0], 102);
-        assert_eq!(numbers[MAX_DEAD_LETTERS - 2..], [1, 2]);
+        assert_eq!(numbers[0], 101 + MAX_LISTED / 4);
+        assert_eq!(numbers[numbers.len() - 2..], [1, 2]);
     }
 
     /// Refuses a `put` above 384 KiB, like a cluster with small Kafka records. This leaves room for
@@ -650,7 +691,7 @@ mod tests {
         let storage = Memory::new(MemoryConfig::default());
         let store = Store::load(storage.stores().tables).expect("an empty table");
         store.add_dead_letters("id", &[dead_letter(1)]).await.expect("it is stored");
-        let long = DeadLetter { reason: "ä".repeat(MAX_DEAD_LETTER_BYTES / 2), ..dead_letter(2) };
+        let long = DeadLetter { reason: "ä".repeat(MAX_LISTED_BYTES / 2), ..dead_letter(2) };
         store.add_dead_letters("id", &[long]).await.expect("it is stored");
         assert_eq!(store.dead_letter_count("id"), 2);
         assert_eq!(store.dead_letters("id")[1].reason, "ä".repeat(MAX_REASON_CHARS));

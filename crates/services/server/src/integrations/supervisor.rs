@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -277,11 +278,13 @@ impl Supervisor {
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
         // Apply the limits first, so that they are enforced even if the target cannot be opened.
-        let position =
-            self.apply_retention(&queue, &settings, status, LagSource::Queue).await?.position;
+        let IntegrationProgress { position, next_seq, .. } =
+            self.apply_retention(&queue, &settings, status, LagSource::Queue).await?;
+        // A restore or a crash may have cut off the end of the queue.
+        self.store.trim_unlisted(id, 0..next_seq).await?;
         if !integration.enabled {
             status.set_state(IntegrationState::Paused);
-            let retention = self.retention_loop(&queue, &settings, status, LagSource::Queue);
+            let retention = self.retention_loop(id, &queue, &settings, status, LagSource::Queue);
             tokio::select! {
                 failed = retention => return failed,
                 () = stop.cancelled() => return Ok(()),
@@ -316,7 +319,9 @@ impl Supervisor {
         let worker =
             Worker::new(sender, settings.clone(), queues, queue.clone(), position, max_bytes);
         tokio::select! {
-            failed = self.retention_loop(&queue, &settings, status, LagSource::Worker) => failed,
+            failed = self.retention_loop(id, &queue, &settings, status, LagSource::Worker) => {
+                failed
+            }
             ended = worker.run() => Ok(ended?),
             never = inbox.run(&*target, &integration.removed_receive_filters) => match never {},
         }
@@ -373,13 +378,15 @@ impl Supervisor {
     /// Periodically applies the queue's retention limits. Returns only if that fails.
     async fn retention_loop(
         &self,
+        id: &str,
         queue: &IntegrationQueue,
         settings: &IntegrationSettings,
         status: &SharedStatus,
         lag_source: LagSource,
     ) -> Result<(), IntegrationError> {
         loop {
-            self.apply_retention(queue, settings, status, lag_source).await?;
+            let progress = self.apply_retention(queue, settings, status, lag_source).await?;
+            self.store.expire_unlisted(id, progress.first_seq).await;
             tokio::time::sleep(RETENTION_INTERVAL).await;
         }
     }
@@ -445,6 +452,7 @@ impl Supervisor {
         let Integration { r#type, configuration, .. } = &stored.integration;
         let settings = IntegrationSettings::read(r#type, configuration).ok()?;
         let status = self.statuses.lock().get(id).cloned()?;
+        status.discarded.fetch_add(self.store.take_discarded(id), Ordering::Relaxed);
         status.view(&settings)
     }
 }

@@ -12,6 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Draft, Integrations};
 
+fn load(node: &Node) -> Arc<Integrations> {
+    let tables = node.memory.stores().tables;
+    Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default())
+        .expect("the table is empty")
+}
+
 fn draft(id: Option<String>, filter: &str) -> Draft {
     let target = json!({ "restEndpointUrl": "http://127.0.0.1:1/" });
     Draft {
@@ -27,9 +33,7 @@ fn draft(id: Option<String>, filter: &str) -> Draft {
 #[tokio::test(start_paused = true)]
 async fn subscriptions_match_the_saved_filters_even_if_storage_fails() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
-    let integrations = integrations.expect("the table is empty");
+    let integrations = load(&node);
     let id = integrations.save(draft(None, "first")).await.expect("it is stored").id;
 
     let (not_stored_per_mille, in_doubt_per_mille) = (300, 300);
@@ -49,9 +53,7 @@ async fn subscriptions_match_the_saved_filters_even_if_storage_fails() {
 #[tokio::test(start_paused = true)]
 async fn a_starting_integration_does_not_restore_its_old_filters() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
-    let integrations = integrations.expect("the table is empty");
+    let integrations = load(&node);
     let id = integrations.save(draft(None, "old")).await.expect("it is stored").id;
     let client_id = integration_client(&id);
     let locked = node.lock_session(&client_id).await;
@@ -73,9 +75,7 @@ async fn a_starting_integration_does_not_restore_its_old_filters() {
 #[tokio::test(start_paused = true)]
 async fn a_shorter_rewind_does_not_replace_a_pending_one() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
-    let integrations = integrations.expect("the table is empty");
+    let integrations = load(&node);
     let id = integrations.save(draft(None, "#")).await.expect("it is stored").id;
     for (since_ms, expected) in [(2000, 2000), (3000, 2000), (1000, 1000)] {
         let saved = integrations.rewind(&id, since_ms).await.expect("it is stored");

@@ -48,7 +48,8 @@ pub trait IntegrationQueues: QueueLifecycle + QueueReader {
     fn count_from(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) -> Option<u64>;
 
     /// Like [`QueueReader::read`], but includes the messages that were sent, and has no effect on the
-    /// reader. It can also return the duplicates that a failed node has written.
+    /// reader. It works on every node, and can also return the duplicates that a failed node has
+    /// written.
     fn read_again(
         &self,
         queue: &QueueKey,

@@ -335,8 +335,8 @@ fn meaning(reason: DropReason) -> &'static str {
         }
         DropReason::DeliveryFailed => {
             "The topic is reserved or has too many levels, the topic or a property has a control \
-             character, the topic service gave no answer, Kafka rejected the message, or an \
-             integration deleted its oldest dead letter to make space for a new one."
+             character, the topic service gave no answer, Kafka rejected the message, or a \
+             dead letter reached the limits of its integration."
         }
         DropReason::InvalidBridgeTopic => {
             "An MQTT integration could not map a received message to a valid topic. The name of \

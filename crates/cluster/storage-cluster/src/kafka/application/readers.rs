@@ -13,6 +13,7 @@ use sluice_storage::{
 
 use super::delivery_state::DeliveryState;
 use super::log::LogContext;
+use super::numbering::Numbering;
 use super::registry::Registry;
 use crate::kafka::threads::blocking;
 
@@ -257,21 +258,21 @@ impl IntegrationQueues for Readers {
         max_messages: usize,
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Page, StorageError>> {
-        let log = self.registry.log(queue, incarnation);
+        let topic = self.registry.topic_name(queue, incarnation);
+        let numbering = Numbering::of(queue);
         let consumers = Arc::clone(&self.context.consumers);
         Box::pin(blocking(move || {
-            let log = log.ok_or(StorageError::Fenced)?;
-            let bounds = consumers.bounds(&log.topic)?;
+            let bounds = consumers.bounds(&topic)?;
             let (mut messages, mut bytes, mut position) = (Vec::new(), 0, after + 1);
-            let records = log.numbering.record_of(position).max(bounds.low)..bounds.end;
-            consumers.scan(&log.topic, records, |record| {
+            let records = numbering.record_of(position).max(bounds.low)..bounds.end;
+            consumers.scan(&topic, records, |record| {
                 bytes += record.summary().bytes;
-                let found = record.read_from(log.numbering, &mut position);
+                let found = record.read_from(numbering, &mut position);
                 messages.extend(found.into_iter().map(|(_, message)| message));
                 messages.is_empty() || (messages.len() < max_messages && bytes < max_bytes)
             })?;
             messages.truncate(max_messages);
-            Ok(Page { messages, next_seq: log.numbering.end(bounds.end) })
+            Ok(Page { messages, next_seq: numbering.end(bounds.end) })
         }))
     }
 

@@ -122,7 +122,7 @@ function details(id) {
   };
   const main = live(2, () => find(path), (integration) => {
     if (!integration) return empty('This integration does not exist', h('p', link(['integrations'], {}, 'All integrations')));
-    const { name, type, enabled, configuration, status, deadLetters } = integration;
+    const { name, type, enabled, configuration, status, deadLetters, unlistedDeadLetters } = integration;
     const { sent, received } = routes(configuration);
     const events = configuration.lifecycleEventTypes ?? [];
     const isBridge = type === 'MQTT';
@@ -159,7 +159,10 @@ function details(id) {
         ['Excluded by the settings', status?.skipped],
         ['Retried requests', status?.retries],
         ['Lost since startup', status?.lost],
+        ['Rejected since startup', status?.rejected],
         ['Rejected', deadLetters]),
+      unlistedDeadLetters > 0 && notice('info', `The list below omits ${count(unlistedDeadLetters, 'message')} of the clients `,
+        'with the most rejections. They stay in the queue, and retrying or deleting all includes them.'),
     ];
   });
   return [
@@ -169,21 +172,31 @@ function details(id) {
 }
 
 function deadLetterList(path, isSource, onDone) {
-  const done = async (method, suffix, query, text) => {
-    const { count: changed } = await request(method, `${path}/dead-letters${suffix}`, query);
-    announce(`${count(changed, 'message')} ${text}`);
+  const change = async (method, suffix, query) => {
+    const result = await request(method, `${path}/dead-letters${suffix}`, query);
     letters.refresh();
     onDone();
+    return result;
   };
-  const send = (query) => done('POST', '/send', query, 'sent');
-  const forget = (query) => done('DELETE', '', query, 'deleted');
-  const forgetAll = () => ask({
-    title: 'Delete all rejected messages?',
-    content: h('p', 'The target does not receive them. This cannot be undone.'),
-    submit: 'Delete all',
+  const send = async (query) => {
+    const { count: sent, rejected, excluded } = await change('POST', '/send', query);
+    announce([
+      `${count(sent, 'message')} sent`,
+      rejected > 0 && `${number(rejected)} rejected again`,
+      excluded > 0 && `${number(excluded)} kept because the settings exclude them`,
+    ].filter(Boolean).join(', '));
+  };
+  const forget = (title, submit, query) => ask({
+    title,
+    content: h('p', 'The target does not receive deleted messages. This cannot be undone.'),
+    submit,
     danger: true,
-    run: () => forget({}),
+    run: async () => `${count((await change('DELETE', '', query)).count, 'message')} deleted`,
   });
+  const forgetAll = async () => {
+    const { deadLetters } = await request('GET', path);
+    forget(`Delete ${count(deadLetters, 'rejected message')}?`, 'Delete all', {});
+  };
   const letters = table({
     path: `${path}/dead-letters`,
     key: ({ number: key }) => key,
@@ -199,7 +212,7 @@ function deadLetterList(path, isSource, onDone) {
       { title: 'Payload', class: 'wide', cell: (row) => ('payload' in row ? payloadButton(row) : h('span.muted', 'Hidden')) },
       canChange() && { title: 'Actions', class: 'buttons', cell: ({ number: key }) => [
         button('Send', () => send({ number: key })),
-        button('Delete', () => forget({ number: key })),
+        button('Delete', () => forget('Delete this rejected message?', 'Delete', { number: key })),
       ] },
     ],
     empty: () => h('p.empty', isSource ? 'Records that cannot be published' : 'Messages that the target rejects',

@@ -273,7 +273,7 @@ impl Worker {
             self.requests.spawn(async move {
                 let Request { batch, blame, probes } = request;
                 let mut result = sender.send(batch, blame).await;
-                if let Some(probes) = probes.filter(|_| sender.can_use_probes(&result)) {
+                if let Some(probes) = probes.filter(|_| result.can_use_probes()) {
                     result.accepted_probe = prober.find_accepted(probes, unread).await;
                 }
                 Finished { index, attempt, result }

@@ -13,9 +13,10 @@ use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio_util::sync::CancellationToken;
 
-use super::message::{WaitingMessage, size, sizes};
+use super::message::WaitingMessage;
+use crate::integrations::letter::DeadLetter;
 use crate::integrations::status::{IntegrationState, SharedStatus};
-use crate::integrations::store::{DeadLetter, Store};
+use crate::integrations::store::Store;
 
 /// The delay before retrying a failed write of dead letters.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -69,6 +70,13 @@ pub(super) struct SendResult {
     pub(super) error: Option<TemporaryError>,
 }
 
+impl SendResult {
+    /// Whether an accepted probe would help to turn the failed messages into dead letters.
+    pub(super) fn can_use_probes(&self) -> bool {
+        self.rejection.is_some() || self.error.as_ref().is_some_and(|error| error.suspect.is_some())
+    }
+}
+
 impl IntegrationSender {
     /// Completes the messages that are erased, or that the queue has counted as lost, without
     /// sending them. Both can happen at any time between two attempts.
@@ -114,8 +122,7 @@ impl IntegrationSender {
             }
         }
         if let Some(index) = result.error.as_ref().and_then(|error| error.suspect) {
-            // The target has not refused this message for good, so nothing is discarded for it.
-            if blame == Blame::Suspects && self.store.has_room(&self.id, size(&messages[index])) {
+            if blame == Blame::Suspects {
                 outcomes[index] = result.error.take().map(|error| Outcome::Rejected(error.message));
             } else {
                 result.suspect_stream = Some(streams[index]);
@@ -132,13 +139,6 @@ impl IntegrationSender {
             }
         }
         result
-    }
-
-    /// Whether an accepted probe would help to turn the failed messages into dead letters.
-    pub(super) fn can_use_probes(&self, result: &SendResult) -> bool {
-        let has_suspect = result.error.as_ref().is_some_and(|error| error.suspect.is_some());
-        result.rejection.is_some()
-            || (has_suspect && self.store.has_room(&self.id, sizes(&result.unsent).sum()))
     }
 
     /// Counts the rejections after the last delivered message. If the target seems to reject

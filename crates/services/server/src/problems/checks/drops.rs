@@ -130,7 +130,7 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
             "Find out why the subscriber was away, or publish with a longer expiry interval.",
         ),
         DropReason::DeliveryFailed => (
-            "publishers, or integrations with too many dead letters",
+            "publishers, or integrations whose dead letters have reached a limit",
             "`sluice ctl drops` shows which. A topic must not be reserved or have too many levels, \
              topics and properties must have no control character, a topic service must answer, \
              and in a cluster Kafka must accept the message's size.",

@@ -201,7 +201,7 @@ async fn many_bad_messages_do_not_block_a_good_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_dead_letter_is_discarded_for_messages_that_only_fail() {
+async fn messages_that_keep_failing_become_dead_letters_however_many_they_are() {
     let mut running = Running::start(AMPLE).await;
     running.publish("a", "500", 1200).await;
     for _ in 0..30 {
@@ -209,5 +209,5 @@ async fn no_dead_letter_is_discarded_for_messages_that_only_fail() {
         running.status_after(5).await;
     }
     let status = running.status_after(1).await;
-    assert_eq!((status.sent, status.rejected, status.lag_messages), (30, 500, 700));
+    assert_eq!((status.sent, status.rejected, status.lag_messages), (30, 1200, 0));
 }

@@ -186,13 +186,13 @@ async fn a_batch_that_has_reached_its_byte_limit_does_not_wait() {
 }
 
 /// INT-3: the 500 messages share one batch of more than 50 KB. If each dead letter had the size
-/// of that batch, they would exceed the limit of 16 MiB, and the oldest would be deleted.
+/// of that batch, they would exceed the limit of 16 MiB, and the oldest would leave the list.
 #[tokio::test]
 async fn the_size_of_a_dead_letter_excludes_its_batch() {
     let storage = Memory::new(MemoryConfig::default());
     let sender = rejecting_sender(&storage);
     sender.send(waiting_messages(500), Blame::AllRejections).await;
-    assert_eq!(sender.store.dead_letter_count("id"), 500);
+    assert_eq!(sender.store.dead_letters("id").len(), 500);
 }
 
 /// INT-3: an integration can stop even if its dead letters cannot be stored. It resends those
