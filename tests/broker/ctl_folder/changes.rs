@@ -175,6 +175,24 @@ fn only_prune_deletes_and_it_names_queued_messages_first() {
 }
 
 #[test]
+fn apply_asks_before_a_new_condition_discards_waiting_messages() {
+    let (broker, operator) = start();
+    operator.credential("pump", &json!({ "userName": "pump" }));
+    let team = Team::new();
+    let file = "integrations:\n- name: web\n  type: HTTP\n  enabled: false\n  configuration:\n    \
+                topicFilters: [a]\n    condition: qos > 0\n    \
+                clientConfiguration: {restEndpointUrl: 'http://127.0.0.1:1/'}\n";
+    team.write("a.yaml", file);
+    team.apply(&operator, "");
+    Client::connect(&broker, &pump("any")).publish("a", "x", 1);
+    team.edit("a.yaml", "qos > 0", "qos > 1");
+    let warning = "would discard up to 1 of the waiting messages";
+    broker.eventually("the message waits", |_| team.run(&operator, "diff", 5).contains(warning));
+    team.expect(&operator, "apply", 1, &[warning, "add --yes"]);
+    team.apply(&operator, "--yes");
+}
+
+#[test]
 fn prune_spares_credentials_that_the_folder_does_not_manage() {
     let (_broker, operator) = start();
     let team = Team::new();

@@ -10,6 +10,7 @@ use sluice_harness::operator::{self, Operator};
 use sluice_harness::support::{Client, Connect};
 
 use super::{create, draft, status, url_of};
+use crate::ctl_command::Ctl;
 
 /// A service that is unavailable until the returned flag is set.
 fn unavailable() -> (HttpService, Arc<AtomicBool>) {
@@ -78,4 +79,44 @@ fn a_restart_or_a_pause_counts_no_message_again() {
     is_up.store(true, Ordering::SeqCst);
     operator.post(&path, &json!({})).ok();
     broker.eventually("the rest is sent", |_| counts(&operator, &path) == [2, 3, 0, 0].map(Some));
+}
+
+/// INT-4: neither a sent message counts, nor one that the old condition excludes anyway.
+#[test]
+fn a_new_condition_discards_waiting_messages_only_after_a_confirmation() {
+    let (service, is_up) = unavailable();
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let settings = json!({ "condition": "payload != 'noise'" });
+    let path = create(&operator, &draft("t", &url_of(&service), settings));
+    let mut client = Client::connect(&broker, &Connect::v5("publisher"));
+    is_up.store(true, Ordering::SeqCst);
+    client.publish("t", "reading", 1);
+    broker.eventually("one is sent", |_| counts(&operator, &path) == [1, 0, 0, 0].map(Some));
+    is_up.store(false, Ordering::SeqCst);
+    for payload in ["reading", "alarm", "noise", "reading"] {
+        client.publish("t", payload, 1);
+    }
+    broker.eventually("three wait", |_| counts(&operator, &path) == [1, 1, 0, 3].map(Some));
+
+    let mut changed = operator.get(&path).ok();
+    changed["configuration"]["condition"] = json!("payload == 'alarm'");
+    let response = operator.post("/api/integration?check=false", &changed);
+    assert!(response.text.contains("discard up to 2 of the waiting"), "{}", response.text);
+    response.refused(409);
+    assert_eq!(operator.get(&path).ok()["configuration"]["condition"], "payload != 'noise'");
+
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let file = ctl.folder.path().join("change.json");
+    std::fs::write(&file, json!({ "condition": "payload == 'alarm'" }).to_string()).unwrap();
+    let edit = ["integrations", "edit", "t", "--no-check", "--file", file.to_str().unwrap()];
+    ctl.fails(&edit, 1, "discard up to 2 of the waiting");
+    ctl.run(&[&edit[..], &["--discard"]].concat());
+    broker.eventually("two are skipped", |_| counts(&operator, &path) == [1, 3, 0, 1].map(Some));
+
+    changed["configuration"]["condition"] = json!("payload != 'reading'");
+    operator.post("/api/integration?check=false", &changed).ok();
+    is_up.store(true, Ordering::SeqCst);
+    broker.eventually("the alarm is sent", |_| counts(&operator, &path) == [2, 3, 0, 0].map(Some));
 }

@@ -12,7 +12,7 @@ use sluice_rules::RuleStore;
 use sluice_storage::facts::Journal;
 use sluice_storage::{
     Durability, Epoch, Erasures, INTEGRATION_PREFIX, Incarnation, IntegrationQueues, NodeId, Peers,
-    Publisher, QueueKey, QueueState, Row, StorageError, Table,
+    Publisher, QueueInspector, QueueKey, QueueState, Row, StorageError, Table,
 };
 use sluice_telemetry::clock;
 
@@ -65,6 +65,7 @@ pub struct IntegrationSessions {
     commands: Arc<SessionCommands>,
     tables: TableWriter,
     queues: Arc<dyn IntegrationQueues>,
+    inspector: Arc<dyn QueueInspector>,
     session_handles: Arc<SessionHandles>,
     subscriptions: Arc<Subscriptions>,
     retained: Arc<RetainedMessages>,
@@ -91,6 +92,7 @@ impl IntegrationSessions {
             commands: Arc::clone(commands),
             tables: TableWriter::new(dependencies),
             queues: Arc::clone(&dependencies.queues.integration),
+            inspector: Arc::clone(&dependencies.queues.inspect),
             session_handles: Arc::clone(&dependencies.session_handles),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             retained: RetainedMessages::new(dependencies),
@@ -151,6 +153,13 @@ impl IntegrationSessions {
     pub fn incarnation(&self, id: &str) -> Incarnation {
         let handle = self.session_handles.by_client(integration_client(id).as_str());
         handle.map_or(Incarnation::NONE, |handle| handle.snapshot().incarnation)
+    }
+
+    /// The sequence number of the integration's oldest unsent message. Any node can ask.
+    pub async fn first_waiting(&self, id: &str) -> Result<Option<u64>, StorageError> {
+        let key = QueueKey::Application(integration_client(id));
+        let page = self.inspector.peek(&key, self.incarnation(id), 0, 1, 1).await?;
+        Ok(page.messages.first().map(|first| first.seq))
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a

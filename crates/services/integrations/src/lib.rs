@@ -15,6 +15,7 @@
 
 mod arithmetic;
 mod batch;
+mod condition;
 mod config_reader;
 mod credentials;
 mod decoded_fields;
@@ -52,6 +53,7 @@ use http::HttpTarget;
 use mqtt::MqttTarget;
 use republish::RepublishTarget;
 
+pub use condition::Condition;
 pub use credentials::{
     hide_private_settings, hide_secrets, keep_secrets, secrets, unreplaced_secrets,
 };

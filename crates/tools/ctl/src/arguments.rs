@@ -621,6 +621,10 @@ pub(crate) struct EditIntegrationArgs {
     /// merged, and `null` removes a setting.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
+    /// Save a new condition although it excludes waiting messages. Without this, the command fails,
+    /// and says how many they are.
+    #[arg(long)]
+    pub(crate) discard: bool,
     #[command(flatten)]
     pub(crate) save: SaveIntegrationArgs,
 }

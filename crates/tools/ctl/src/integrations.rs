@@ -207,7 +207,8 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
     let kind =
         if args.republish.is_some() { "REPUBLISH".into() } else { args.r#type.to_uppercase() };
     let body = json!({ "name": args.name, "type": kind, "configuration": configuration });
-    save(client, &body, &args.save, "created", output)
+    let may_discard = false;
+    save(client, &body, &args.save, may_discard, "created", output)
 }
 
 /// Secrets stay unchanged: the broker returns them as `null`, and keeps a secret that is `null` or
@@ -230,7 +231,7 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
     set_sources(configuration, &args.topics, &args.events);
     set_target(configuration, "restEndpointUrl", args.target_url.as_deref())?;
     set_target(configuration, "topicName", args.republish.as_deref())?;
-    save(client, &integration, &args.save, "saved", output)
+    save(client, &integration, &args.save, args.discard, "saved", output)
 }
 
 /// Applies a JSON Merge Patch (RFC 7396). If the patch removes a secret, which the broker shows as
@@ -255,6 +256,7 @@ fn save(
     client: &mut Client,
     integration: &Value,
     args: &SaveIntegrationArgs,
+    may_discard: bool,
     confirmation: &str,
     output: &Output,
 ) -> Result<()> {
@@ -266,7 +268,8 @@ fn save(
             output.line("the connection test passed; nothing was saved")
         });
     }
-    let saved = client.post(&format!("/api/integration?check={}", !args.no_check), integration)?;
+    let path = format!("/api/integration?check={}&discard={may_discard}", !args.no_check);
+    let saved = client.post(&path, integration)?;
     show_warning(&saved, output)?;
     output.value(&saved, |output| output.line(confirmation))
 }

@@ -68,6 +68,8 @@ struct DryRunResult {
     /// For a credential: `credentialsValue`.
     #[schema(value_type = Option<Object>)]
     saved: Option<Value>,
+    /// How many waiting messages an integration's new condition would discard, as a sentence.
+    discards: Option<String>,
 }
 
 /// Checks changes, and compares their secrets with the stored ones. It changes nothing, and connects
@@ -164,7 +166,8 @@ impl DryRun<'_> {
     async fn save_integration(&mut self, body: IntegrationBody) -> Result<DryRunResult, ApiError> {
         let draft = body.into_draft(self.api, Dialect::Sluice);
         let is_new = draft.id.is_none();
-        let (new, secrets) = self.api.integrations.dry_run(draft, &self.integrations)?;
+        let (new, secrets) = self.api.integrations.dry_run(draft.clone(), &self.integrations)?;
+        let discards = self.api.integrations.discards(&draft).await;
         let hidden = Vec::from_iter(secrets.iter().map(|(pointer, _)| pointer));
         let saved = json!({ "configuration": new.configuration, "hidden": hidden });
         let changed = secrets.iter().filter(|(_, differs)| *differs);
@@ -175,7 +178,7 @@ impl DryRun<'_> {
         }
         self.integrations.retain(|old| old.id != new.id);
         self.integrations.push(new);
-        Ok(DryRunResult { error: None, changed_secrets, saved: Some(saved) })
+        Ok(DryRunResult { error: None, changed_secrets, saved: Some(saved), discards })
     }
 
     fn delete(&mut self, kind: &str, id: &str) -> Result<(), ApiError> {

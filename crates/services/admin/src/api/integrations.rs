@@ -92,6 +92,9 @@ struct SaveOptions {
     /// Whether to connect to the target first, and to refuse the settings if that fails. Default:
     /// `true`.
     check: Option<bool>,
+    /// Whether to save a new `condition` although it excludes waiting messages. Otherwise, the
+    /// response has status 409, and says how many they are. Default: `false`.
+    discard: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -279,6 +282,7 @@ impl From<IntegrationError> for ApiError {
         let status = match &error {
             IntegrationError::Invalid(_) => StatusCode::BAD_REQUEST,
             IntegrationError::NotFound => StatusCode::NOT_FOUND,
+            IntegrationError::WouldDiscard(_) => StatusCode::CONFLICT,
             // A retry cannot help: for example, the storage engine does not support integrations.
             IntegrationError::Storage(StorageError::Rejected(_)) => StatusCode::NOT_IMPLEMENTED,
             IntegrationError::Storage(_) => StatusCode::SERVICE_UNAVAILABLE,
@@ -342,7 +346,8 @@ fn reason_for<'a>(by: &HistoryViewer, letter: &'a DeadLetter) -> &'a str {
 /// for it.
 #[utoipa::path(post, path = "/api/integration", tag = "integrations", params(SaveOptions),
     request_body = IntegrationBody,
-    responses((status = 200, body = IntegrationView), (status = 404, body = ErrorBody)))]
+    responses((status = 200, body = IntegrationView), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)))]
 async fn save(
     State(api): State<Arc<Api>>,
     by: Administrator,
@@ -356,6 +361,11 @@ async fn save(
         let draft = body.into_draft(&api, dialect);
         let warning =
             if checks { api.integrations.test_connection(draft.clone()).await? } else { None };
+        if options.discard != Some(true)
+            && let Some(discards) = api.integrations.discards(&draft).await
+        {
+            return Err(IntegrationError::WouldDiscard(discards));
+        }
         api.integrations.save(draft).await.map(|saved| (saved, warning))
     };
     let saved = saving.await;
@@ -415,7 +425,8 @@ async fn topic_filters(
 }
 
 /// Connects to the target, and returns what would be sent for an example message. The message is
-/// not sent, and the integration is not saved. `warning` is set if the test was inconclusive.
+/// not sent, and the integration is not saved. `warning` is set if the test was inconclusive, or if
+/// saving would discard waiting messages.
 #[utoipa::path(post, path = "/api/integration/check", tag = "integrations", params(ExampleParams),
     request_body = IntegrationBody,
     responses((status = 200, body = Value), (status = 404, body = ErrorBody)))]

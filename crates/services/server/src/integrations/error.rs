@@ -15,6 +15,9 @@ pub enum IntegrationError {
     Invalid(Vec<FieldError>),
     #[error("integration not found")]
     NotFound,
+    /// The change needs a confirmation. Contains the result of `Integrations::discards`.
+    #[error("{0}; wait until they are sent, or confirm with the option `discard`")]
+    WouldDiscard(String),
     #[error("{0}")]
     Storage(#[from] StorageError),
 }

@@ -13,6 +13,7 @@ use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
 
+use super::condition_change::describe_discards;
 use super::dead_letters::DeadLetters;
 use super::error::{IntegrationError, invalid};
 use super::example::Example;
@@ -116,17 +117,28 @@ impl Integrations {
         Ok((new.without_secrets(), secrets(&new.configuration).into_iter().map(compare).collect()))
     }
 
+    /// Says how many waiting messages the draft's condition would discard, or returns `None` if
+    /// saving the draft discards none.
+    pub async fn discards(&self, draft: &Draft) -> Option<String> {
+        let stored = self.store.get(draft.id.as_deref()?)?;
+        let old = &stored.integration;
+        let new = Integration { configuration: draft.configuration.clone(), ..old.clone() };
+        describe_discards(&self.sessions, &self.targets, old, &new).await
+    }
+
     /// Checks the settings and the connection to the target. Returns what would be sent for an
-    /// example message, and a warning if the result is inconclusive.
+    /// example message, and a warning if the result is inconclusive, or if saving would discard
+    /// messages.
     pub async fn check(
         &self,
         draft: Draft,
         example: Example,
     ) -> Result<(Value, Option<String>), IntegrationError> {
-        let ValidatedDraft { integration, settings, target, .. } = self.validate(draft)?;
+        let ValidatedDraft { integration, settings, target, .. } = self.validate(draft.clone())?;
         let payloads = self.targets.payloads_for(&integration);
         let message = example.into_message(&settings.filters, payloads).await?;
-        let warning = check_target(&*target).await?;
+        let warnings = [check_target(&*target).await?, self.discards(&draft).await];
+        let warning = warnings.into_iter().flatten().reduce(|a, b| format!("{a}; {b}"));
         Ok((target.preview(&message), self.with_field_warning(&integration, warning).await))
     }
 

@@ -22,6 +22,7 @@
 //! | integration | 1 per integration | reads the queue, and restarts after a failure or a panic |
 //! | (unnamed) | 1 per request to a target | sends one batch of messages |
 
+mod condition_change;
 mod dead_letters;
 mod decoder;
 mod error;

@@ -470,6 +470,10 @@ impl QueueInspector for EmbeddedQueues {
         max_messages: usize,
         max_bytes: usize,
     ) -> BoxFuture<'a, Result<Page, StorageError>> {
+        // An integration's queue also has the messages that it has sent.
+        let progress = queue.is_integration().then(|| self.queues.progress(queue, incarnation));
+        let position = progress.and_then(Result::ok).map_or(0, |progress| progress.position);
+        let after = after.max(position.saturating_sub(1));
         Box::pin(self.page(queue.clone(), incarnation, after, ALL_SENT, max_messages, max_bytes))
     }
 

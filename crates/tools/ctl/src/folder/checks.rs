@@ -81,6 +81,7 @@ fn send(
         let secrets = result["changedSecrets"].as_array().into_iter().flatten();
         change.changed_secrets = secrets.map(text).collect();
         change.saved = result["saved"].clone();
+        change.discards = result["discards"].as_str().map(str::to_owned);
         // The broker may add settings, which must not count as a difference each time.
         if let Some(saved) = change.saved.as_object() {
             saved.iter().for_each(|(key, value)| step["save"][key] = value.clone());

@@ -48,7 +48,8 @@ pub(crate) enum FolderCommand {
     Apply {
         #[command(flatten)]
         args: CompareArgs,
-        /// Do not ask before deleting a tenant, an integration, or more than 10 objects.
+        /// Do not ask before deleting a tenant, an integration, waiting messages, or more than 10
+        /// objects.
         #[arg(long, short)]
         yes: bool,
     },
@@ -187,8 +188,8 @@ fn confirm(output: &Output) -> Result<(), CtlError> {
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CtlError::Other(format!(
-            "nothing was changed: add --yes to delete a tenant, an integration, or more than \
-             {UNCONFIRMED_DELETIONS} objects"
+            "nothing was changed: add --yes to delete a tenant, an integration, waiting messages, \
+             or more than {UNCONFIRMED_DELETIONS} objects"
         ))),
     }
 }
@@ -227,6 +228,10 @@ fn make(client: &mut Client, change: &Change<'_>) -> Result<Value, CtlError> {
     }
     let save = change.save(!change.changed_secrets.is_empty());
     let body = (change.kind.body)(&save).map_err(CtlError::Other)?;
+    if change.discards.is_some() {
+        // The plan has shown how many, and the user has confirmed it.
+        return client.post(&format!("{}&discard=true", change.kind.save), &body);
+    }
     (change.kind.send)(client, &save, &body)
 }
 

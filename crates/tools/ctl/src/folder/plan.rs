@@ -35,12 +35,15 @@ pub(super) struct Change<'a> {
     /// The dry run sets the remaining fields.
     pub(super) changed_secrets: Vec<String>,
     pub(super) saved: Value,
+    /// What the broker says about the waiting messages that an integration would lose.
+    pub(super) discards: Option<String>,
 }
 
 impl<'a> Change<'a> {
     fn new(kind: &'static Kind, action: Action, label: String, stored: Option<&'a Stored>) -> Self {
         let before = stored.map(|stored| kind.comparable(&stored.value)).unwrap_or_default();
-        let (entries, new, after, references, changed_secrets, saved) = Default::default();
+        let (entries, new, after, references, changed_secrets, saved, discards) =
+            Default::default();
         Self {
             kind,
             action,
@@ -53,6 +56,7 @@ impl<'a> Change<'a> {
             references,
             changed_secrets,
             saved,
+            discards,
         }
     }
 

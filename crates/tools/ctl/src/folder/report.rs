@@ -88,7 +88,6 @@ fn parts(value: &Value) -> Vec<(String, String)> {
     }
 }
 
-#[derive(Default)]
 pub(super) struct Preview {
     pub(super) lines: Vec<String>,
     /// The change deletes data that the folder cannot restore.
@@ -122,7 +121,10 @@ pub(super) fn preview(client: &mut Client, change: &Change<'_>) -> Result<Previe
             // Even if none waits: the count is a few seconds old, and more may arrive.
             Ok(Preview { lines: vec![line], deletes_data: true })
         }
-        _ => Ok(Preview::default()),
+        _ => Ok(Preview {
+            lines: Vec::from_iter(change.discards.clone()),
+            deletes_data: change.discards.is_some(),
+        }),
     }
 }
 

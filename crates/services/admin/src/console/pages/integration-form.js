@@ -1,6 +1,6 @@
 // The form that creates, changes and tests an integration.
 
-import { get, request } from '../api.js';
+import { ApiError, get, request } from '../api.js';
 import { h, render } from '../dom.js';
 import { sentence } from '../format.js';
 import { ask, show } from '../forms.js';
@@ -11,6 +11,9 @@ import { TYPES } from './integration-types.js';
 /** @typedef {Record<string, any>} Json */
 /** @typedef {import('./integration-inputs.js').Setting} Setting */
 /** @typedef {import('./integration-inputs.js').Input} Input */
+
+/** The broker first tests the connection, and may then read the waiting messages. */
+const SAVE_TIMEOUT_MS = 30_000;
 
 /** Removes a value and the objects that this leaves empty. @type {(object: any, path: string[]) => any} */
 function take(object, [name, ...rest]) {
@@ -189,6 +192,17 @@ export async function edit(integration, onDone) {
   const showExample = () => { example.hidden = Boolean(TYPES[type.value].isSource); };
   type.addEventListener('change', showExample);
   showExample();
+  const confirmation = h('div');
+  // The confirmation is for the number that the user has seen.
+  settings.addEventListener('input', () => render(confirmation));
+  /** @param {unknown} error */
+  const offerDiscard = (error) => {
+    if (error instanceof ApiError && error.status === 409) {
+      render(confirmation, h('label.check', h('input', { type: 'checkbox', name: 'discard' }),
+        'Discard the waiting messages that the new condition excludes'));
+    }
+    throw error;
+  };
   ask({
     title: integration ? `Edit ${integration.name}` : 'New integration',
     content: [
@@ -198,12 +212,14 @@ export async function edit(integration, onDone) {
       example,
       test,
       h('label.check', h('input', { type: 'checkbox', name: 'skipCheck' }), 'Save even if the target cannot be reached'),
+      confirmation,
     ],
     submit: integration ? 'Save' : 'Create',
     danger: false,
     /** @param {FormData} form */
     async run(form) {
-      const { name, warning } = await request('POST', 'integration', { check: String(!form.has('skipCheck')) }, draft(form));
+      const options = { check: String(!form.has('skipCheck')), discard: form.has('discard') };
+      const { name, warning } = await request('POST', 'integration', options, draft(form), SAVE_TIMEOUT_MS).catch(offerDiscard);
       onDone();
       return warning ? show(`${name} is saved`, notice('warning', sentence(warning))) : `${name} is saved`;
     },
