@@ -123,7 +123,8 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::QueueLimitExceeded => (
             "subscribers or integrations with a full queue",
             "Reconnect the subscriber, remove its session if it will not return, or raise the \
-             limit that the log names.",
+             limit that the log names. For an integration, which a problem of its own names, \
+             repair the target or raise the retention.",
         ),
         DropReason::MessageExpired => (
             "subscribers that were offline or slow",

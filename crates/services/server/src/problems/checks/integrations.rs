@@ -21,6 +21,8 @@ pub(super) struct IntegrationCheck {
 #[derive(Default)]
 struct Watch {
     retrying: Lasting,
+    /// The integration has failed for long, and has not worked since. A pause does not repair it.
+    is_stuck: bool,
     rejected: Growth,
     lost: Growth,
 }
@@ -53,9 +55,15 @@ impl Watch {
     ) -> Option<Finding> {
         let is_retrying = matches!(status.state, IntegrationState::Retrying { .. });
         let keeps_retrying = self.retrying.update(is_retrying, now_ms, GRACE_MS.min(window_ms));
+        self.is_stuck = match status.state {
+            IntegrationState::Running => false,
+            IntegrationState::Paused => self.is_stuck && status.lag_messages > 0,
+            IntegrationState::Retrying { .. } => self.is_stuck || keeps_retrying,
+            IntegrationState::Failed { .. } => true,
+        };
         let rejected = self.rejected.update(status.rejected, now_ms, window_ms);
         let is_nearly_full = status.limit_used_percent >= NEARLY_FULL_PERCENT;
-        let is_losing = self.lost.update(status.lost, now_ms, window_ms) > 0 && is_nearly_full;
+        let lost = self.lost.update(status.lost, now_ms, window_ms);
 
         let mut faults = Vec::new();
         let mut advice = "Check the target and the integration's settings. Unsent messages wait \
@@ -63,6 +71,9 @@ impl Watch {
             .to_owned();
         if is_nearly_full {
             faults.push(format!("has used {} % of its retention limit", status.limit_used_percent));
+        }
+        if lost > 0 {
+            faults.push(format!("has lost {}", count(lost, "message")));
         }
         if rejected > 0 {
             faults.push(format!("has had {} rejected", count(rejected, "message")));
@@ -73,8 +84,11 @@ impl Watch {
             IntegrationState::Failed { error } => {
                 faults.push(format!("has failed: {}", public_error(error)));
             }
-            IntegrationState::Retrying { error, .. } if keeps_retrying => {
+            IntegrationState::Retrying { error, .. } if self.is_stuck => {
                 faults.push(format!("keeps failing: {}", public_error(error)));
+            }
+            IntegrationState::Paused if self.is_stuck => {
+                faults.push("was paused while it failed".to_owned());
             }
             IntegrationState::Running
             | IntegrationState::Paused
@@ -85,7 +99,64 @@ impl Watch {
             let affected =
                 format!("its target, with {} waiting", count(status.lag_messages, "message"));
             let finding = Finding::new(ProblemKind::IntegrationFailing, summary, affected, advice);
-            finding.about(name).critical_if(is_losing)
+            finding.about(name).critical_if(lost > 0)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_telemetry::problems::Severity;
+
+    use super::*;
+
+    const WINDOW_MS: u64 = 60_000;
+
+    fn status(state: IntegrationState, lag_messages: u64, lost: u64) -> StatusView {
+        StatusView {
+            state,
+            receive_failure: None,
+            notices: Vec::new(),
+            sent: 0,
+            skipped: 0,
+            rejected: 0,
+            discarded: 0,
+            is_rejecting: false,
+            received: 0,
+            retries: 0,
+            lost,
+            lag_messages,
+            lag_ms: 0,
+            limit_used_percent: 0,
+            time_until_loss_ms: None,
+        }
+    }
+
+    #[test]
+    fn a_pause_ends_no_problem_while_messages_wait() {
+        let retrying = || IntegrationState::Retrying { error: "down".into(), next_ms: 0 };
+        let steps = [
+            (IntegrationState::Paused, 5, false),
+            (retrying(), 5, false),
+            (retrying(), 5, true),
+            (IntegrationState::Paused, 5, true),
+            (retrying(), 5, true),
+            (IntegrationState::Paused, 0, false),
+        ];
+        let mut watch = Watch::default();
+        for (step, (state, waiting, is_problem)) in (0..).zip(steps) {
+            let finding =
+                watch.check("shop", &status(state, waiting, 0), step * GRACE_MS, WINDOW_MS);
+            assert_eq!(finding.is_some(), is_problem, "step {step}");
+        }
+    }
+
+    #[test]
+    fn a_loss_names_its_integration_even_if_nothing_waits_any_more() {
+        let (mut watch, status) = (Watch::default(), status(IntegrationState::Running, 0, 30));
+        let finding = watch.check("shop", &status, 0, WINDOW_MS).expect("there is a problem");
+        assert_eq!(finding.summary, "the integration shop has lost 30 messages");
+        assert_eq!(finding.severity, Severity::Critical);
+        assert!(watch.check("shop", &status, WINDOW_MS, WINDOW_MS).is_none());
     }
 }
