@@ -23,6 +23,8 @@ use crate::{Decoder, Message, arithmetic, functions, json, time};
 
 const MAX_EXPRESSION_BYTES: usize = 1000;
 
+const NO_FIELDS: &str = "the payload is not a JSON object or array";
+
 /// Stack size of the compiler thread. Only the pages that it touches consume memory.
 const COMPILER_STACK_BYTES: usize = 64 << 20;
 
@@ -415,7 +417,7 @@ impl Expression {
             && !steps.is_empty()
             && !context.payload_has_fields()
         {
-            return Err("the payload is not a JSON object or array".into());
+            return Err(NO_FIELDS.into());
         }
         match self.value(context)? {
             Value::Bool(value) => Ok(value),
@@ -467,6 +469,13 @@ impl Expression {
                     if error.function() == "_._" && context.payload_has_fields() =>
                 {
                     Err(EvaluationError::MissingField)
+                }
+                Err(ExecutionError::NoSuchOverload(error))
+                    if error.function() == "_._"
+                        && context.message.decoded.is_none()
+                        && self.uses_variable("payload") =>
+                {
+                    Err(EvaluationError::Other(NO_FIELDS.into()))
                 }
                 Err(error) => Err(EvaluationError::Other(match &context.message.decoded {
                     Some(Err(reason)) => format!("{error}; cannot decode the payload: {reason}"),

@@ -109,7 +109,8 @@ fn a_condition_on_a_field_of_truncated_json_fails() {
     let message = Message { payload: r#"{"t": 2"#.into(), ..Message::default() };
     for text in ["payload.t > 1.0", "payload.alarm"] {
         let condition = Expression::parse(text).expect("it is valid");
-        assert!(condition.is_true(&ExpressionContext::new(&message)).is_err(), "{text}");
+        let result = condition.is_true(&ExpressionContext::new(&message));
+        assert_eq!(result, Err("the payload is not a JSON object or array".into()), "{text}");
     }
 }
 

@@ -53,8 +53,10 @@ const CERTIFICATES = [
   client('credentials.privateKey', 'Private key', { kind: 'long', secret: true }),
 ];
 
+/** Without `has`, a payload of plain text would be rejected. */
+const EXAMPLE_CONDITION = 'has(payload.temperature) && payload.temperature > 30';
 const CONDITION = common('condition', 'Condition',
-  { placeholder: 'payload.temperature > 30', hint: 'Messages that do not meet it are skipped.' });
+  { placeholder: EXAMPLE_CONDITION, hint: 'Messages that do not meet it are skipped.' });
 
 /** @type {(onlyPayload: boolean) => Setting[]} */
 const content = (onlyPayload) => [
@@ -153,7 +155,7 @@ export const TYPES = {
         }),
       ],
       'Filter and change received messages': [
-        client('receiveCondition', 'Condition for received messages', { placeholder: 'payload.temperature > 30' }),
+        client('receiveCondition', 'Condition for received messages', { placeholder: EXAMPLE_CONDITION }),
         client('receiveFields', 'Fields of received messages', pairs('received field')),
         client('receiveBody', 'Payload of received messages', { kind: 'long', hint: 'If empty, it is unchanged.' }),
         client('receiveQos', 'QoS of received messages', qos('as received')),
