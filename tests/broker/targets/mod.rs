@@ -1,7 +1,9 @@
 //! Sluice against the targets that people really have: the data that arrives, services that refuse
 //! messages, redirects, proxies, and tables with keys.
 
+mod accounting;
 mod data;
+mod dead_letters;
 mod failures;
 #[cfg(feature = "databases")]
 mod postgresql;

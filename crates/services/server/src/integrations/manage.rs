@@ -13,6 +13,7 @@ use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
 
+use super::condition_change::describe_discards;
 use super::dead_letters::DeadLetters;
 use super::error::{IntegrationError, invalid};
 use super::example::Example;
@@ -20,6 +21,7 @@ use super::settings::IntegrationSettings;
 use super::store::{Integration, Store};
 use super::supervisor::Supervisor;
 use super::targets::Targets;
+use super::unlisted::UnlistedLetters;
 use super::validation::{Draft, ValidatedDraft, validate_among};
 
 /// How long a connection test or the sending of an example message may take. It is longer than the
@@ -46,11 +48,13 @@ impl Integrations {
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
         payloads: Option<Arc<Payloads>>,
+        unlisted: Arc<UnlistedLetters>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(
             tables,
             Arc::clone(sessions.wanted_events()),
             sessions.integrations().erasures().clone(),
+            unlisted,
         )?;
         let publisher = Arc::clone(sessions.publisher());
         let sessions = Arc::clone(sessions.integrations());
@@ -113,17 +117,28 @@ impl Integrations {
         Ok((new.without_secrets(), secrets(&new.configuration).into_iter().map(compare).collect()))
     }
 
+    /// Says how many waiting messages the draft's condition would discard, or returns `None` if
+    /// saving the draft discards none.
+    pub async fn discards(&self, draft: &Draft) -> Option<String> {
+        let stored = self.store.get(draft.id.as_deref()?)?;
+        let old = &stored.integration;
+        let new = Integration { configuration: draft.configuration.clone(), ..old.clone() };
+        describe_discards(&self.sessions, &self.targets, old, &new).await
+    }
+
     /// Checks the settings and the connection to the target. Returns what would be sent for an
-    /// example message, and a warning if the result is inconclusive.
+    /// example message, and a warning if the result is inconclusive, or if saving would discard
+    /// messages.
     pub async fn check(
         &self,
         draft: Draft,
         example: Example,
     ) -> Result<(Value, Option<String>), IntegrationError> {
-        let ValidatedDraft { integration, settings, target, .. } = self.validate(draft)?;
+        let ValidatedDraft { integration, settings, target, .. } = self.validate(draft.clone())?;
         let payloads = self.targets.payloads_for(&integration);
         let message = example.into_message(&settings.filters, payloads).await?;
-        let warning = check_target(&*target).await?;
+        let warnings = [check_target(&*target).await?, self.discards(&draft).await];
+        let warning = warnings.into_iter().flatten().reduce(|a, b| format!("{a}; {b}"));
         Ok((target.preview(&message), self.with_field_warning(&integration, warning).await))
     }
 
@@ -322,7 +337,8 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations = Integrations::load(&node.sessions, Default::default(), tables, None);
+        let integrations =
+            Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default());
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft).await.expect("it is stored").id;

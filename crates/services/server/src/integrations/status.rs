@@ -10,10 +10,12 @@ use serde_json::Value;
 use sluice_integrations::{CrossedValues, Lag};
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
-use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
+use sluice_storage::{Incarnation, IntegrationProgress, IntegrationQueues, RetentionLimits};
 use sluice_telemetry::clock;
 
+use super::handover::Handover;
 use super::settings::IntegrationSettings;
+use super::spared::SparedMessages;
 use super::trend::{BacklogTrend, Sample};
 
 /// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
@@ -72,6 +74,8 @@ pub(super) struct SharedStatus {
     /// Messages that were deliberately not sent, for example because of the `condition` setting.
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
+    /// Dead letters that the limits have removed.
+    pub(super) discarded: AtomicU64,
     rejections_in_a_row: AtomicUsize,
     /// Messages that a bridge or a source has received and stored.
     pub(super) received: AtomicU64,
@@ -84,6 +88,13 @@ pub(super) struct SharedStatus {
     passed_records: AtomicU64,
     /// The worker's position, and the number of later messages that are completed.
     completed_early: Mutex<(u64, u64)>,
+    /// The queue that `completed_early`, `handover` and `spared` refer to.
+    incarnation: Mutex<Incarnation>,
+    /// Empty while a worker runs.
+    pub(super) handover: Mutex<Handover>,
+    pub(super) spared: Mutex<SparedMessages>,
+    /// The highest number of lost messages so far, because a metric's counter must never fall.
+    peak_lost: AtomicU64,
     /// The state of the queue when its retention limits were last applied.
     progress: Mutex<IntegrationProgress>,
     trend: Mutex<BacklogTrend>,
@@ -103,13 +114,16 @@ pub struct StatusView {
     pub sent: u64,
     pub skipped: u64,
     pub rejected: u64,
+    /// Dead letters that the limits have removed. They count in both `rejected` and `lost`.
+    #[serde(default)]
+    pub discarded: u64,
     /// Whether messages are held because the target has rejected all recent ones.
     #[serde(default)]
     pub is_rejecting: bool,
     #[serde(default)]
     pub received: u64,
     pub retries: u64,
-    /// Messages that were dropped unsent because the queue exceeded its retention limits.
+    /// Messages that were dropped unsent because of the limits of the queue or the dead letters.
     pub lost: u64,
     /// Messages that have not been sent yet.
     pub lag_messages: u64,
@@ -153,6 +167,21 @@ impl SharedStatus {
 
     pub(super) fn set_completed_early(&self, position: u64, count: u64) {
         *self.completed_early.lock() = (position, count);
+    }
+
+    /// Call this before the position moves back.
+    pub(super) fn forget_position(&self) {
+        self.set_completed_early(0, 0);
+        *self.handover.lock() = Handover::default();
+        self.spared.lock().restart();
+    }
+
+    /// The queue of another incarnation uses the same sequence numbers for other messages.
+    pub(super) fn set_incarnation(&self, incarnation: Incarnation) {
+        let previous = std::mem::replace(&mut *self.incarnation.lock(), incarnation);
+        if previous != incarnation {
+            self.forget_position();
+        }
     }
 
     pub(super) fn receiving_failed(&self, error: String, next_ms: u64) {
@@ -209,8 +238,17 @@ impl SharedStatus {
         *self.progress.lock() = progress;
     }
 
-    /// Updates the number of unsent messages. `seqs` runs from the integration's position to the
-    /// end of its queue.
+    /// The retention limits have removed the messages below this sequence number.
+    pub(super) fn first_seq(&self) -> u64 {
+        self.progress.lock().first_seq
+    }
+
+    pub(super) fn peak_lost(&self, lost: u64) -> u64 {
+        self.peak_lost.fetch_max(lost, Ordering::Relaxed).max(lost)
+    }
+
+    /// Updates the numbers of unsent and lost messages. `seqs` runs from the integration's position
+    /// to the end of its queue.
     pub(super) fn set_unsent(
         &self,
         queues: &dyn IntegrationQueues,
@@ -222,11 +260,15 @@ impl SharedStatus {
         let progress = *self.progress.lock();
         let start = seqs.start.max(progress.position);
         let end = seqs.end.max(progress.next_seq);
-        let count = queues.count_from(&queue.key, queue.incarnation, start);
-        let count = count.unwrap_or(end.saturating_sub(start));
+        let count_from = |seq: u64| {
+            let count = queues.count_from(&queue.key, queue.incarnation, seq);
+            count.unwrap_or(end.saturating_sub(seq))
+        };
+        let (count, total) = (count_from(start), count_from(1));
         let (position, completed) = *self.completed_early.lock();
         let count = if start <= position { count.saturating_sub(completed) } else { count };
         self.lag_messages.store(count, Ordering::Relaxed);
+        self.spared.lock().update(total.saturating_sub(count), progress.lost);
     }
 
     /// Adds the current backlog to the trend.
@@ -282,6 +324,8 @@ impl SharedStatus {
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = *self.progress.lock();
+        let discarded = read(&self.discarded);
+        let lost = progress.lost.saturating_sub(self.spared.lock().count()) + discarded;
         let (lag_messages, lag_ms) = self.lag();
         let limits = settings.retention;
         // The retention limits do not apply to the records of a source.
@@ -305,10 +349,11 @@ impl SharedStatus {
             sent: read(&self.sent),
             skipped: read(&self.skipped),
             rejected: read(&self.rejected),
+            discarded,
             is_rejecting,
             received: read(&self.received),
             retries: read(&self.retries),
-            lost: progress.lost,
+            lost,
             lag_messages,
             lag_ms,
             limit_used_percent,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -269,17 +270,21 @@ impl Supervisor {
             return self.run_source(stored, &settings, status, stop).await;
         }
         status.set_filters(&settings.filters);
+        status.set_incarnation(queue.incarnation);
         if let Some(since_ms) = integration.rewind_to_ms {
             // A rewind enlarges the backlog at once, which would distort its estimated growth rate.
             status.reset_trend();
+            status.forget_position();
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
         // Apply the limits first, so that they are enforced even if the target cannot be opened.
-        let position =
-            self.apply_retention(&queue, &settings, status, LagSource::Queue).await?.position;
+        let IntegrationProgress { position, next_seq, .. } =
+            self.apply_retention(&queue, &settings, status, LagSource::Queue).await?;
+        // A restore or a crash may have cut off the end of the queue.
+        self.store.trim_unlisted(id, 0..next_seq).await?;
         if !integration.enabled {
             status.set_state(IntegrationState::Paused);
-            let retention = self.retention_loop(&queue, &settings, status, LagSource::Queue);
+            let retention = self.retention_loop(id, &queue, &settings, status, LagSource::Queue);
             tokio::select! {
                 failed = retention => return failed,
                 () = stop.cancelled() => return Ok(()),
@@ -315,7 +320,9 @@ impl Supervisor {
         let worker =
             Worker::new(sender, settings.clone(), queues, queue.clone(), position, max_bytes);
         tokio::select! {
-            failed = self.retention_loop(&queue, &settings, status, LagSource::Worker) => failed,
+            failed = self.retention_loop(id, &queue, &settings, status, LagSource::Worker) => {
+                failed
+            }
             ended = worker.run() => Ok(ended?),
             never = inbox.run(&*target, &integration.removed_receive_filters) => match never {},
         }
@@ -372,13 +379,15 @@ impl Supervisor {
     /// Periodically applies the queue's retention limits. Returns only if that fails.
     async fn retention_loop(
         &self,
+        id: &str,
         queue: &IntegrationQueue,
         settings: &IntegrationSettings,
         status: &SharedStatus,
         lag_source: LagSource,
     ) -> Result<(), IntegrationError> {
         loop {
-            self.apply_retention(queue, settings, status, lag_source).await?;
+            let progress = self.apply_retention(queue, settings, status, lag_source).await?;
+            self.store.expire_unlisted(id, progress.first_seq).await;
             tokio::time::sleep(RETENTION_INTERVAL).await;
         }
     }
@@ -410,6 +419,7 @@ impl Supervisor {
     fn metrics(&self) -> Vec<IntegrationMetrics> {
         let metrics_of = |stored: &Arc<StoredIntegration>| {
             let status = self.status(&stored.integration.id)?;
+            let lost = self.statuses.lock().get(&stored.integration.id)?.peak_lost(status.lost);
             Some(IntegrationMetrics {
                 name: stored.integration.name.clone(),
                 // The target of a source is Sluice.
@@ -420,7 +430,7 @@ impl Supervisor {
                 },
                 skipped: status.skipped,
                 rejected: status.rejected,
-                lost: status.lost,
+                lost,
                 retries: status.retries,
                 lag_messages: status.lag_messages,
                 lag_seconds: status.lag_ms as f64 / 1000.0,
@@ -443,6 +453,7 @@ impl Supervisor {
         let Integration { r#type, configuration, .. } = &stored.integration;
         let settings = IntegrationSettings::read(r#type, configuration).ok()?;
         let status = self.statuses.lock().get(id).cloned()?;
+        status.discarded.fetch_add(self.store.take_discarded(id), Ordering::Relaxed);
         status.view(&settings)
     }
 }

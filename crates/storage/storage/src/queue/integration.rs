@@ -26,7 +26,8 @@ pub struct IntegrationProgress {
     pub next_seq: u64,
     /// The approximate size of the unsent messages.
     pub unsent_bytes: u64,
-    /// The number of unsent messages that retention has removed since this node opened the queue.
+    /// The number of messages that retention has removed before the position passed them, since
+    /// this node opened the queue. It includes those that the integration had already read.
     pub lost: u64,
 }
 
@@ -47,7 +48,8 @@ pub trait IntegrationQueues: QueueLifecycle + QueueReader {
     fn count_from(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) -> Option<u64>;
 
     /// Like [`QueueReader::read`], but includes the messages that were sent, and has no effect on the
-    /// reader. It can also return the duplicates that a failed node has written.
+    /// reader. It works on every node, and can also return the duplicates that a failed node has
+    /// written.
     fn read_again(
         &self,
         queue: &QueueKey,

@@ -11,8 +11,8 @@
 //! 500, and after many rejections in a row.
 //!
 //! The integration's *position* is the sequence number from which it resumes after a restart. It
-//! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
-//! letters.
+//! advances only past *completed* messages: those that were delivered, skipped, stored as dead
+//! letters, or removed by the retention limits.
 //!
 //! Here, a *batch* holds the messages of one request. A *publisher's batch* holds messages that
 //! were written to the log together. It stays in memory as long as any of them is referenced.
@@ -45,6 +45,7 @@ use self::probe::Prober;
 use self::send_queue::{Conditions, Request, SendQueue};
 pub(super) use self::sender::IntegrationSender;
 use self::sender::SendResult;
+use super::handover::Handover;
 use super::public_errors::HOLDING;
 use super::settings::IntegrationSettings;
 
@@ -73,6 +74,7 @@ pub(super) struct Worker {
     /// The sequence number after the queue's newest message, as of the last read.
     next_seq: u64,
     pending: PendingMessages,
+    handover: Handover,
     /// The byte limit for messages that were read ahead of the position, across all send queues. It
     /// can be exceeded by one *page*, which is the result of one read from the durable queue.
     max_pending_bytes: usize,
@@ -105,6 +107,7 @@ impl Worker {
         max_pending_bytes: usize,
     ) -> Self {
         let count = if settings.is_sequential { 1 } else { settings.parallel_requests };
+        let handover = std::mem::take(&mut *sender.status.handover.lock());
         Self {
             prober: Arc::new(Prober::new(sender.clone(), Arc::clone(&queues), queue.clone())),
             births: QueuedBirths::new(
@@ -121,6 +124,7 @@ impl Worker {
             last_read_seq: position.max(1) - 1,
             next_seq: 0,
             pending: PendingMessages::default(),
+            handover,
             max_pending_bytes,
             requests: JoinSet::new(),
             attempts: Attempts::default(),
@@ -202,14 +206,18 @@ impl Worker {
             // the duplicates that a failed node has written.
             self.last_read_seq = after.max(next_seq.saturating_sub(1));
         }
-        let read = messages.len();
+        let (read, before) = (messages.len(), self.position());
         for queued in messages {
-            self.last_read_seq = queued.seq;
             let seq = queued.seq;
             let mut message =
                 to_target_message(*incarnation, seq, &queued.message, &self.sender.rules);
             set_decoded(&mut message, self.sender.payloads.as_ref(), decoded.next().flatten());
             self.pending.add(seq, message.received_ms, size(&message));
+            self.last_read_seq = seq;
+            if self.handover.take(seq) {
+                self.pending.complete(&[seq]);
+                continue;
+            }
             let topic = message.stream_topic();
             let publisher = (self.settings.orders_by_publisher || topic.is_none())
                 .then_some(&message.client_id);
@@ -219,6 +227,8 @@ impl Worker {
             let batch_wait = self.settings.batch_wait;
             self.send_queues[index].push(waiting, batch_wait, &mut self.pending, self.attempts);
         }
+        self.handover.reach(self.last_read_seq + 1);
+        self.save_position(before);
         self.report_position();
         Ok(read)
     }
@@ -228,9 +238,18 @@ impl Worker {
         self.pending.oldest().map_or(self.last_read_seq + 1, |oldest| oldest.seq)
     }
 
+    /// Stores the position if it has moved on from `before`.
+    fn save_position(&self, before: u64) {
+        if self.position() > before {
+            self.queues.set_position(&self.queue.key, self.queue.incarnation, self.position());
+            self.sender.journal.touch();
+        }
+    }
+
     fn report_position(&self) {
         let status = &self.sender.status;
-        status.set_completed_early(self.position(), self.pending.completed_early());
+        let completed = self.pending.completed_early() + self.handover.remaining();
+        status.set_completed_early(self.position(), completed);
         status.set_unsent(&*self.queues, &self.queue, self.position()..self.next_seq);
         status.set_oldest(self.pending.oldest().map(|oldest| oldest.received_ms));
     }
@@ -254,7 +273,7 @@ impl Worker {
             self.requests.spawn(async move {
                 let Request { batch, blame, probes } = request;
                 let mut result = sender.send(batch, blame).await;
-                if let Some(probes) = probes.filter(|_| sender.can_use_probes(&result)) {
+                if let Some(probes) = probes.filter(|_| result.can_use_probes()) {
                     result.accepted_probe = prober.find_accepted(probes, unread).await;
                 }
                 Finished { index, attempt, result }
@@ -278,6 +297,8 @@ impl Worker {
             result.completed.push(seq);
         }
         self.pending.complete(&result.completed);
+        let finished = result.completed.len() - result.removed;
+        self.sender.status.spared.lock().add_finished(finished as u64);
         if result.accepted_probe.is_some() {
             // The probe has followed the failure of the batch, so it is an attempt of its own.
             self.attempts.last_started += 1;
@@ -292,10 +313,7 @@ impl Worker {
             self.paused_until = self.paused_until.max(Instant::now() + pause.min(RETRY_AFTER_MAX));
         }
         self.report_result(index, result);
-        if self.position() > before {
-            self.queues.set_position(&self.queue.key, self.queue.incarnation, self.position());
-            self.sender.journal.touch();
-        }
+        self.save_position(before);
         self.report_position();
         Ok(())
     }
@@ -316,7 +334,8 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // The next worker sends everything after the position again.
-        self.sender.status.set_completed_early(0, 0);
+        let (next_seq, completed) = (self.last_read_seq + 1, self.pending.completed_early());
+        self.handover.add(next_seq, self.pending.unfinished(), completed);
+        *self.sender.status.handover.lock() = std::mem::take(&mut self.handover);
     }
 }

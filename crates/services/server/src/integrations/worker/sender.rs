@@ -13,9 +13,10 @@ use sluice_storage::facts::{CopyEvent, CopyKey, Journal};
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio_util::sync::CancellationToken;
 
-use super::message::{WaitingMessage, size, sizes};
+use super::message::WaitingMessage;
+use crate::integrations::letter::DeadLetter;
 use crate::integrations::status::{IntegrationState, SharedStatus};
-use crate::integrations::store::{DeadLetter, Store};
+use crate::integrations::store::Store;
 
 /// The delay before retrying a failed write of dead letters.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -50,6 +51,8 @@ pub(super) enum Blame {
 pub(super) struct SendResult {
     /// The sequence numbers of the completed messages.
     pub(super) completed: Vec<u64>,
+    /// How many of the completed messages the retention limits had removed.
+    pub(super) removed: usize,
     /// The messages to send again.
     pub(super) unsent: Vec<WaitingMessage>,
     pub(super) has_delivered: bool,
@@ -67,10 +70,20 @@ pub(super) struct SendResult {
     pub(super) error: Option<TemporaryError>,
 }
 
+impl SendResult {
+    /// Whether an accepted probe would help to turn the failed messages into dead letters.
+    pub(super) fn can_use_probes(&self) -> bool {
+        self.rejection.is_some() || self.error.as_ref().is_some_and(|error| error.suspect.is_some())
+    }
+}
+
 impl IntegrationSender {
-    /// Completes the erased messages without sending them. A message can be erased at any time
-    /// between two attempts.
+    /// Completes the messages that are erased, or that the queue has counted as lost, without
+    /// sending them. Both can happen at any time between two attempts.
     pub(super) async fn send(&self, mut batch: Vec<WaitingMessage>, blame: Blame) -> SendResult {
+        let first_seq = self.status.first_seq();
+        let removed = batch.extract_if(.., |waiting| waiting.seq < first_seq);
+        let removed: Vec<u64> = removed.map(|waiting| waiting.seq).collect();
         let erased = batch.extract_if(.., |waiting| self.store.is_erased(&waiting.stored));
         let erased: Vec<u64> = erased.map(|waiting| waiting.seq).collect();
         if !erased.is_empty() {
@@ -80,7 +93,8 @@ impl IntegrationSender {
         }
         let mut result =
             if batch.is_empty() { SendResult::default() } else { self.deliver(batch, blame).await };
-        result.completed.extend(erased);
+        result.removed = removed.len();
+        result.completed.extend(removed.into_iter().chain(erased));
         result
     }
 
@@ -108,8 +122,7 @@ impl IntegrationSender {
             }
         }
         if let Some(index) = result.error.as_ref().and_then(|error| error.suspect) {
-            // The target has not refused this message for good, so nothing is discarded for it.
-            if blame == Blame::Suspects && self.store.has_room(&self.id, size(&messages[index])) {
+            if blame == Blame::Suspects {
                 outcomes[index] = result.error.take().map(|error| Outcome::Rejected(error.message));
             } else {
                 result.suspect_stream = Some(streams[index]);
@@ -126,13 +139,6 @@ impl IntegrationSender {
             }
         }
         result
-    }
-
-    /// Whether an accepted probe would help to turn the failed messages into dead letters.
-    pub(super) fn can_use_probes(&self, result: &SendResult) -> bool {
-        let has_suspect = result.error.as_ref().is_some_and(|error| error.suspect.is_some());
-        result.rejection.is_some()
-            || (has_suspect && self.store.has_room(&self.id, sizes(&result.unsent).sum()))
     }
 
     /// Counts the rejections after the last delivered message. If the target seems to reject

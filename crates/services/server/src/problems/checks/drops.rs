@@ -123,14 +123,15 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
         DropReason::QueueLimitExceeded => (
             "subscribers or integrations with a full queue",
             "Reconnect the subscriber, remove its session if it will not return, or raise the \
-             limit that the log names.",
+             limit that the log names. For an integration, which a problem of its own names, \
+             repair the target or raise the retention.",
         ),
         DropReason::MessageExpired => (
             "subscribers that were offline or slow",
             "Find out why the subscriber was away, or publish with a longer expiry interval.",
         ),
         DropReason::DeliveryFailed => (
-            "publishers, or integrations with too many dead letters",
+            "publishers, or integrations whose dead letters have reached a limit",
             "`sluice ctl drops` shows which. A topic must not be reserved or have too many levels, \
              topics and properties must have no control character, a topic service must answer, \
              and in a cluster Kafka must accept the message's size.",
