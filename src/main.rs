@@ -107,6 +107,7 @@ fn main() -> ExitCode {
     #[cfg(feature = "kafka-tls")]
     openssl_sys::init();
     sluice_telemetry::set_commit(COMMIT);
+    sluice_telemetry::running_time::track();
     let Cli { config, command } = Cli::parse();
     // A `--config` after the command takes precedence over one before it.
     let file = |args: ConfigArgs| args.file.or(config.file);

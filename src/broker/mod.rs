@@ -15,6 +15,7 @@
 //! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
+//! | running time | 1 | stores for how long the broker has run, and what its wall clock showed |
 //! | tenant deletion | 1 | removes the data of deleted tenants |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 //! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
@@ -38,6 +39,7 @@ mod problems;
 mod process;
 mod reload;
 mod running;
+mod running_time;
 mod startup;
 mod storage;
 mod systemd;

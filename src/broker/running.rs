@@ -24,7 +24,7 @@ use super::reload::{ConfigSource, LiveSettings, Reloader};
 use super::startup::Startup;
 use super::storage::{self, StorageEngine, StoredData, fenced_error};
 use super::tenant_deletion::TenantDeletion;
-use super::{access, health, open_files, plan, problems, systemd};
+use super::{access, health, open_files, plan, problems, running_time, systemd};
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 use crate::plan::Plan;
@@ -123,6 +123,7 @@ impl Broker {
 
         let mut background =
             start_housekeeping(&config, &node, services.application_topics.clone(), plan.clone());
+        background.push(running_time::keep_stored(Arc::clone(&tables)));
 
         let health = health::Health::new(log, services.health, &node);
         let monitoring = Monitoring::new(

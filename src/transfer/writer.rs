@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use sluice_migration::{ImportedInFlight, ImportedMessage, ImportedQueuedMessage, ImportedSession};
-use sluice_mqtt::{ClientId, Delivery, PacketId};
+use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion};
 use sluice_routing::SubscriptionRow;
 use sluice_session::OfflineSession;
 use sluice_storage::{
@@ -302,6 +302,8 @@ impl ImportWriter {
         let ImportedSession { client_id, owner, offline_since_s, .. } = session;
         let offline = OfflineSession {
             incarnation,
+            // A placeholder: the next CONNECT stores the real protocol version.
+            version: ProtocolVersion::V311,
             expiry_s,
             application: session.is_application,
             has_left_group: false,

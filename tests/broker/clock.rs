@@ -1,10 +1,117 @@
-//! The wall clock is changed while the broker runs.
+//! The wall clock is wrong at a start, or is changed while the broker runs.
 
 use std::time::Duration;
 
-use sluice_harness::support::{Client, Connect, WallClock, prop, wire};
+use serde_json::json;
+use sluice_harness::operator::{self, Operator};
+use sluice_harness::support::{Broker, Client, Connect, Start, WallClock, prop, wire};
 
 const DAY: u32 = 24 * 3600;
+
+/// A broker with default lifetimes, and an offline queue of each kind for the topic `t`.
+struct Queues {
+    broker: Broker,
+    clock: WallClock,
+    integration: String,
+}
+
+impl Queues {
+    fn subscribers() -> [(Connect, &'static str); 4] {
+        let forever = |id: &str, user: &str| Connect::v5(id).user(user).resume().expiry(u32::MAX);
+        [
+            (Connect::v311("v3").user("dev").persistent(), "t"),
+            (forever("v5", "dev"), "t"),
+            (forever("backend", "app"), "t"),
+            (forever("worker", "dev"), "$share/g/t"),
+        ]
+    }
+
+    fn start(start: Start, offset_days: i64) -> Self {
+        let clock = WallClock::new();
+        clock.set(offset_days * i64::from(DAY));
+        let broker = clock.add_to(start).start();
+        let operator = Operator::login(&broker);
+        operator.application_user();
+        let device = json!({ "name": "dev", "clientType": "DEVICE", "hasPassword": false,
+            "credentialsValue": { "userName": "dev" } });
+        operator.post("/api/mqtt/client/credentials", &device).ok();
+        let target = json!({ "restEndpointUrl": format!("http://{}/", broker.http_address()) });
+        let paused = json!({ "name": "archive", "type": "HTTP", "enabled": false,
+            "configuration": { "topicFilters": ["t"], "clientConfiguration": target } });
+        let saved = operator.post("/api/integration?check=false", &paused).ok();
+        let integration = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+        let is_paused = |_: &Broker| operator.get(&integration).ok()["status"]["state"] == "PAUSED";
+        broker.eventually("the integration has its queue", is_paused);
+        for (connect, filter) in Self::subscribers() {
+            let mut client = Client::connect(&broker, &connect);
+            client.subscribe_with(&[(filter.as_bytes(), 1), (b"perishable", 1)], &[]);
+            client.disconnect();
+        }
+        broker.await_metric("connectedSessions", 0.0);
+        Self { broker, clock, integration }
+    }
+
+    fn publisher(&self) -> Client {
+        Client::connect(&self.broker, &Connect::v5("publisher").user("dev"))
+    }
+
+    fn restart_at(&mut self, offset_days: i64) {
+        self.broker.kill();
+        self.clock.set(offset_days * i64::from(DAY));
+        self.broker.start_again();
+    }
+
+    fn expect(&self, payloads: &[&str]) {
+        let operator = Operator::login(&self.broker);
+        self.broker.eventually("the integration has all messages", |_| {
+            operator.get(&self.integration).ok()["status"]["lagMessages"] == payloads.len()
+        });
+        for (connect, _) in Self::subscribers() {
+            let mut client = Client::connect(&self.broker, &connect);
+            assert!(client.session_present, "{}", connect.client_id());
+            for payload in payloads {
+                assert_eq!(client.recv_and_ack().payload(), *payload, "{}", connect.client_id());
+            }
+        }
+    }
+}
+
+/// SES-5, INV-2: a stop of a month ends only the lifetimes that clients have chosen.
+#[test]
+fn a_long_stop_empties_no_queue() {
+    let mut queues = Queues::start(operator::setup_basic(), -30);
+    let for_a_day = Connect::v5("for a day").user("dev").resume().expiry(DAY);
+    Client::connect(&queues.broker, &for_a_day).disconnect();
+    queues.broker.await_metric("connectedSessions", 0.0);
+    let mut publisher = queues.publisher();
+    publisher.publish_with("perishable", "stale", wire::QOS_1, &prop::message_expiry(DAY));
+    publisher.publish("t", "before", 1);
+    publisher.disconnect();
+
+    queues.restart_at(0);
+    queues.broker.eventually("a session ends", |it| it.metric("sessionsExpired_total") > Some(0.0));
+    assert!(!Client::connect(&queues.broker, &for_a_day).session_present);
+    queues.expect(&["before"]);
+}
+
+/// SES-5, INV-2: neither the wrong time nor its correction costs a message, whether it was queued
+/// before that start or after it.
+#[test]
+fn a_wrong_clock_at_a_start_empties_no_queue() {
+    for (offset_days, restarts_again) in [(730, true), (-730, false), (-730, true)] {
+        // Kafka refuses the records of a node whose clock is far ahead of its own.
+        let mut queues = Queues::start(operator::setup_basic().env("STORAGE_TYPE", "embedded"), 0);
+        queues.publisher().publish("t", "before", 1);
+        queues.restart_at(offset_days);
+        queues.publisher().publish("t", "during", 1);
+        queues.clock.set(0);
+        queues.broker.eventually("the change is noticed", |it| it.log().contains("has jumped"));
+        if restarts_again {
+            queues.restart_at(0);
+        }
+        queues.expect(&["before", "during"]);
+    }
+}
 
 /// SES-5, INV-2: setting the wall clock forward ends no session, and drops no message that waits in
 /// a queue or in memory. This also holds after a restart.

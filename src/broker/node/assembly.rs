@@ -23,10 +23,12 @@ use sluice_storage::{
     BoxFuture, Committed, Erasures, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
     StorageError, Stores, TableObserver, TokenBucket,
 };
+use sluice_telemetry::running_time;
 use tokio::task::JoinHandle;
 
 use crate::broker::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::broker::limits::{rate_limits, start_quotas};
+use crate::broker::running_time::RunningTimeObserver;
 use crate::config::Config;
 use crate::error::BoxError;
 
@@ -125,12 +127,14 @@ impl Node {
             Arc::new(erasures.clone()),
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
+            Arc::new(RunningTimeObserver),
             schemas,
         ];
         let silences = Silences::new(Arc::new(last_observers));
         let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
         let incomplete_marker = IncompleteMarker::new(Arc::clone(&rules) as _);
         security.load(accounts.settings_reader(), Arc::clone(&incomplete_marker) as _)?;
+        running_time::start();
         history_setting.activate();
         let sessions = Sessions::new(session_dependencies(
             config,
@@ -350,10 +354,6 @@ fn session_dependencies(
     rules: Arc<RuleStore>,
     (history, erasures): (Arc<History>, Erasures),
 ) -> Dependencies {
-    let storage = &config.storage;
-    let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
-    let max_message_ttl =
-        application_ttls.into_iter().flatten().fold(storage.device_message_ttl, Duration::max);
     Dependencies {
         config: config.session.clone(),
         delivery: Arc::new(DeliveryConfig {
@@ -382,7 +382,6 @@ fn session_dependencies(
         rules,
         limits: Arc::clone(&routing.limits),
         retained_expiry_period: config.routing.retained_expiry_period,
-        max_message_ttl,
         peers: stores.peers.clone(),
         leases: stores.leases.clone(),
         group_quota: Arc::clone(&routing.group_quota),

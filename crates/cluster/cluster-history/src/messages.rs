@@ -10,7 +10,6 @@ use sluice_storage::{
     Cursor, HistoryError, HistoryPolicy, KeptRange, LogIncarnation, LogOffset, MessageRef,
     PastMessage, Position, Seek, Selector, SourceId, Step,
 };
-use sluice_telemetry::clock;
 
 use crate::bookmark::{Bookmark, Bookmarks};
 use crate::frontier::Frontier;
@@ -86,7 +85,8 @@ impl Messages {
     }
 
     fn oldest_ms(&self) -> u64 {
-        self.retention.policy().oldest_ms(clock::wall_ms())
+        let policy = self.retention.policy();
+        policy.oldest_ms(policy.now_ms())
     }
 
     pub(crate) async fn seek(&self, to: Seek) -> Result<Cursor, HistoryError> {

@@ -75,7 +75,9 @@ impl Retention {
 
     /// The bookmarks within the limits.
     pub(crate) async fn kept(&self) -> Result<Bookmarks, HistoryError> {
-        Ok(self.index.bookmarks().await?.kept(&self.policy(), clock::wall_ms()))
+        let all = self.index.bookmarks().await?;
+        let policy = self.policy();
+        Ok(all.kept(&policy, policy.now_ms()))
     }
 
     /// Only one task may call this.

@@ -14,7 +14,6 @@ use sluice_storage::give_way::OUTSIDE;
 use sluice_storage::{
     Batch, HistoryError, HistoryPolicy, MessageRef, StorageError, TenantStorage, encode_row,
 };
-use sluice_telemetry::clock;
 use tokio::time::timeout;
 
 use crate::blob::Blob;
@@ -67,7 +66,7 @@ impl Sparing {
 
     /// The bookmarks whose records must not be deleted yet. Writes a snapshot if one is due.
     pub(crate) async fn stored(&self, all: &Bookmarks, policy: &HistoryPolicy) -> Bookmarks {
-        let now_ms = clock::wall_ms();
+        let now_ms = policy.with_margin().now_ms();
         let stored = all.stored(policy, now_ms);
         if !policy.enabled || !self.tenants.has_tenants() {
             return stored;
@@ -97,7 +96,7 @@ impl Sparing {
         let max_age_ms = policy.with_margin().max_age_ms - policy.max_age_ms;
         let margin =
             HistoryPolicy { max_age_ms, max_bytes: policy.max_bytes / 4, ..policy.clone() };
-        let settled_below = all.kept(&margin, now_ms).first_number();
+        let settled_below = all.kept(&margin, margin.now_ms()).first_number();
         let settled = recent.snapshots().find(|(number, _)| *number <= settled_below);
         let first = settled.map_or(recent.first_number(), |(_, link)| link.ends_at);
         all.since(first.min(stored.first_number()))
@@ -131,7 +130,8 @@ impl Sparing {
         });
         try_join_all(reads).await?;
 
-        let oldest_ms = policy.with_margin().oldest_ms(clock::wall_ms());
+        let limits = policy.with_margin();
+        let oldest_ms = limits.oldest_ms(limits.now_ms());
         let (start, parts, pages) = selection.into_inner().finish(oldest_ms);
         let logs = &*self.control.services().logs;
         let snapshot = Snapshot { start, end, parts, pages: Blob::write(logs, &pages).await? };

@@ -30,7 +30,7 @@ pub struct Limits {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub writer: Address,
-    /// The writer's clock for expiry.
+    /// The writer's wall clock or, in a record that expires entries, its time for expiry.
     pub now_ms: u64,
     /// The writer had applied the control log up to here.
     pub control: LogOffset,
@@ -132,7 +132,7 @@ impl AppendRecord {
 
     /// `control` is at least the control position at which the last message was matched.
     pub fn finish(self, writer: Address, control: LogOffset, limits: Limits) -> NewRecord {
-        let now_ms = sluice_telemetry::clock::expiry_ms();
+        let now_ms = sluice_telemetry::clock::wall_ms();
         Header { writer, now_ms, control, limits, content: Content::Copies }.with_body(&self.body)
     }
 }

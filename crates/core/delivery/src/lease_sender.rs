@@ -6,7 +6,7 @@ use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::{QoS, ReasonCode};
 use sluice_storage::facts::CopyEvent;
 use sluice_storage::{GroupId, GroupNotice, Lease};
-use sluice_telemetry::{DropReason, clock, metrics};
+use sluice_telemetry::{DropReason, metrics};
 
 use super::backlog_memory::UNIT_BYTES;
 use super::client_topics::may_receive;
@@ -169,7 +169,7 @@ fn send_lease(state: &mut WriteState, lease: &Lease) -> SendOutcome {
     }
     // A QoS 2 message that may have been sent is sent again even if it has expired (QOS-8).
     let is_qos2_resend = lease.is_resumed && lease.delivery.qos == QoS::ExactlyOnce;
-    if !is_qos2_resend && lease.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms()) {
+    if !is_qos2_resend && lease.message.has_expired(lease.expires_at_ms) {
         return SendOutcome::Expired;
     }
     let outcome = state.send(&outgoing(lease), lease.packet_id, lease.is_resumed);

@@ -9,7 +9,6 @@ use sluice_mqtt::{QoS, ReasonCode};
 use sluice_storage::{
     Incarnation, Page, QueueEntry, QueueKey, QueuedMessage, SessionQueues, StorageError,
 };
-use sluice_telemetry::clock;
 use tokio::time::Instant;
 
 use super::encoder::SendOutcome;
@@ -329,8 +328,7 @@ impl Outbox {
         // client may remember its packet ID, and would mistake the next message with this ID for a
         // duplicate (QOS-8).
         let is_qos2_resend = dup && message.delivery.qos == QoS::ExactlyOnce;
-        let expired =
-            message.expires_at_ms.is_some_and(|expires_at_ms| expires_at_ms <= clock::expiry_ms());
+        let expired = message.message.has_expired(message.expires_at_ms);
         let sent = match expired && !is_qos2_resend {
             true => SendOutcome::Expired,
             false => state.send(&copy, Some(id), dup),

@@ -162,7 +162,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
         readiness: Readiness::new(deps, &flow, &rejections),
         checks: ConnectionChecks::new(deps, &registry, &drain, &flow),
         log_monitor: LogMonitor::new(deps, &flow),
-        clock_check: ClockCheck::new(deps, &registry, &engine),
+        clock_check: ClockCheck::new(&registry, &engine),
         ownership: directory.as_ref().map(|directory| {
             Ownership::new(deps, directory, &registry, &lifecycle, &engine, &claims, &events)
         }),

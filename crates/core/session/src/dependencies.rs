@@ -43,8 +43,6 @@ pub struct Dependencies {
     pub system_topics: Arc<SystemTopics>,
     /// How often expired retained messages are deleted.
     pub retained_expiry_period: Duration,
-    /// How long a message without a Message Expiry Interval can stay in any queue.
-    pub max_message_ttl: Duration,
     /// The other nodes of a cluster, or `None` on a single node.
     pub peers: Option<Arc<Peers>>,
     /// The shared groups of a cluster, or `None` on a single node.

@@ -165,7 +165,6 @@ impl Node {
             system_topics: Arc::new(system_topics),
             limits: routing.limits,
             retained_expiry_period: Duration::from_mins(1),
-            max_message_ttl: Duration::from_mins(1),
             peers: stores.peers.clone(),
             leases: stores.leases.clone(),
             group_quota: routing.group_quota,

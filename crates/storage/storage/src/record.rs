@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, PacketId, QoS};
+use sluice_telemetry::{clock, running_time};
 
 use crate::codec::FieldReader;
 use crate::ids::{Epoch, Incarnation, LogOffset};
@@ -358,6 +359,16 @@ impl MessageRef {
 
     pub fn expires_at_ms(&self) -> Option<u64> {
         self.batch.expires_at_ms(self.index())
+    }
+
+    /// Whether a queued copy with this expiry time has expired. The message's own expiry follows the
+    /// wall clock, and the time to live of a queue follows the running time.
+    pub fn has_expired(&self, expires_at_ms: Option<u64>) -> bool {
+        let Some(at_ms) = expires_at_ms.filter(|at_ms| *at_ms <= clock::wall_ms()) else {
+            return false;
+        };
+        let lifetime_ms = at_ms.saturating_sub(self.batch.received_at_ms);
+        self.expires_at_ms().is_some() || at_ms <= running_time::expiry_ms(lifetime_ms)
     }
 
     /// See [`StoredAt::place`].

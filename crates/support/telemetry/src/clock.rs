@@ -1,19 +1,16 @@
-//! Three clocks, in milliseconds since the Unix epoch. [`wall_ms`] is for times that are stored or
+//! Two clocks, in milliseconds since the Unix epoch. [`wall_ms`] is for times that are stored or
 //! shown. [`steady_ms`] is for timeouts: it does not jump when an administrator or NTP sets the
-//! wall clock. [`expiry_ms`] is for the expiry of queued messages. In tests and the simulation, all
-//! can follow Tokio's clock, which can be paused.
+//! wall clock. In tests and the simulation, both can follow Tokio's clock, which can be paused.
+//!
+//! Sluice's own lifetimes of stored data follow neither, but the `running_time`.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
 #[cfg(feature = "test-util")]
 pub use simulated::follow_tokio;
-
-/// How far [`expiry_ms`] may be ahead of [`steady_ms`]. Set by [`accept_forward_jump`].
-static EXPIRY_FORWARD_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Milliseconds since 1970-01-01 UTC.
 pub fn wall_ms() -> u64 {
@@ -54,21 +51,6 @@ pub fn to_steady(wall_ms: u64) -> u64 {
     wall_ms.saturating_add_signed(-wall_offset_ms())
 }
 
-/// The current time for the expiry of queued messages. If the wall clock jumps forward, this clock
-/// ignores the jump until [`accept_forward_jump`] is called, so that a wrong time cannot empty a
-/// queue.
-pub fn expiry_ms() -> u64 {
-    let forward_ms = EXPIRY_FORWARD_MS.load(Ordering::Relaxed);
-    wall_ms().min(steady_ms().saturating_add_signed(forward_ms))
-}
-
-/// From now on, [`expiry_ms`] follows a wall clock that was set forward by `forward_ms`. Call this
-/// once the default time to live of the messages queued before the jump has passed. Without this
-/// call, messages queued after the jump would expire `forward_ms` too late.
-pub fn accept_forward_jump(forward_ms: i64) {
-    EXPIRY_FORWARD_MS.store(forward_ms, Ordering::Relaxed);
-}
-
 #[cfg(feature = "test-util")]
 mod simulated {
     use parking_lot::RwLock;
@@ -79,7 +61,7 @@ mod simulated {
     /// The time right after that call.
     const START_MS: u64 = 1_700_000_000_000;
 
-    /// From now on, all three clocks follow Tokio's clock, starting at a fixed time. Each call
+    /// From now on, both clocks follow Tokio's clock, starting at a fixed time. Each call
     /// starts again at this time, so that repeated simulations see the same times.
     pub fn follow_tokio() {
         *START.write() = Some(Instant::now());

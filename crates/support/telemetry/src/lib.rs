@@ -27,6 +27,7 @@ mod logging;
 pub mod metrics;
 mod named_values;
 pub mod problems;
+pub mod running_time;
 mod stats;
 pub mod task;
 mod throttle;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::{Epoch, GroupRoster, LogOffset, MemberId, Membership, Presence, without_part};
-use sluice_telemetry::clock;
+use sluice_telemetry::running_time;
 use tokio::time::Instant;
 
 use super::groups::Groups;
@@ -48,9 +48,15 @@ pub(crate) struct Sweep {
     previous: BTreeMap<(Filter, Condition), Instant>,
     current: BTreeMap<(Filter, Condition), Instant>,
     sweeps_to_skip: usize,
+    /// The time to live of messages without an expiry of their own.
+    ttl_ms: u64,
 }
 
 impl Sweep {
+    pub(crate) fn new(ttl_ms: u64) -> Self {
+        Self { ttl_ms, ..Self::default() }
+    }
+
     /// Returns the corrections to append. The roster must show the control log at least up to
     /// `as_of`.
     pub(crate) fn run(
@@ -100,7 +106,7 @@ impl Sweep {
                 corrections.push(Correction::Subscription { member, epoch, membership });
             }
         }
-        let now_ms = clock::expiry_ms();
+        let now_ms = running_time::expiry_ms(self.ttl_ms);
         if group.may_have_expired(now_ms)
             && self.has_lasted(filter, Condition::Expired, EXPIRY_INTERVAL)
         {

@@ -344,7 +344,7 @@ async fn a_late_correction_spares_a_group_that_has_begun_again() {
     fixture.publish(QoS::AtLeastOnce, 1);
     let late = fixture.sweep.run(&fixture.groups, &fixture.tables, fixture.position);
     fixture.tables.0.insert(id("a"), Presence::Offline);
-    fixture.publish_with("t", QoS::AtLeastOnce, 2, Some(clock::expiry_ms() - 1));
+    fixture.publish_with("t", QoS::AtLeastOnce, 2, Some(clock::wall_ms() - 1));
     fixture.apply(&late[0]);
     assert_eq!(fixture.payloads.len(), 3);
     fixture.sweep_for(6).await;

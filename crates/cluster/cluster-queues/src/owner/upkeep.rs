@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sluice_cluster_control::{Assignment, Progress};
 use sluice_storage::{NearlyFull, StorageError, without_part};
-use sluice_telemetry::{FullQueue, clock};
+use sluice_telemetry::{FullQueue, clock, running_time};
 use tokio::time::{sleep, timeout};
 
 use super::memory::SizeReporter;
@@ -15,6 +15,7 @@ use super::pressure::Pressure;
 use super::shared::{Applied, Core, MemoryUse, Owner, TICK};
 use super::tenants::{self, TenantUpkeep};
 use crate::application::Forwarder;
+use crate::device::Change;
 use crate::effects::Size;
 use crate::group::Sweep;
 use crate::partition::{Partition, Upkeep};
@@ -85,14 +86,14 @@ fn report_nearly_full(owner: &Owner, state: &Partition, largest: Size) {
 
 fn lag(applied: Applied) -> Progress {
     let Applied { lag_records, bytes, records, written_ms, .. } = applied;
-    let lag_ms = if lag_records > 0 { clock::expiry_ms().saturating_sub(written_ms) } else { 0 };
+    let lag_ms = if lag_records > 0 { clock::wall_ms().saturating_sub(written_ms) } else { 0 };
     let lag_bytes = lag_records * (bytes / records.max(1));
     Progress { lag_records, lag_bytes, lag_ms, ..Progress::default() }
 }
 
 /// Compares the queues with the tables, because a crashed node closes and removes nothing.
 pub(super) async fn sweep(owner: &Owner) -> Infallible {
-    let (mut cursor, mut groups) = (String::new(), Sweep::default());
+    let (mut cursor, mut groups) = (String::new(), Sweep::new(ttl_ms(owner)));
     loop {
         sleep(TICK).await;
         if sweep_once(owner, &mut cursor, &mut groups) {
@@ -101,11 +102,16 @@ pub(super) async fn sweep(owner: &Owner) -> Infallible {
     }
 }
 
+fn ttl_ms(owner: &Owner) -> u64 {
+    owner.node.requests.settings().get().limits.ttl_ms
+}
+
 /// Returns whether it has requested anything.
 fn sweep_once(owner: &Owner, cursor: &mut String, groups: &mut Sweep) -> bool {
     let (node, as_of, core) = (&owner.node, owner.control().position(), owner.core.borrow());
     let state = &core.state;
-    let devices = state.devices().sweep(cursor, &node.sessions, clock::expiry_ms());
+    let expiry_ms = running_time::expiry_ms(ttl_ms(owner));
+    let devices = state.devices().sweep(cursor, &node.sessions, expiry_ms);
     let roster = node.groups.roster();
     let groups = roster.map_or(Vec::new(), |roster| groups.run(state.groups(), &*roster, as_of));
     let is_unsure = Cell::new(false);
@@ -117,7 +123,13 @@ fn sweep_once(owner: &Owner, cursor: &mut String, groups: &mut Sweep) -> bool {
         applications.clear();
     }
     let partition = owner.log.partition;
-    devices.iter().for_each(|change| node.requests.send(partition, change));
+    for request in &devices {
+        if matches!(request.change, Change::Expire) {
+            node.requests.send_as_of(partition, request, expiry_ms);
+        } else {
+            node.requests.send(partition, request);
+        }
+    }
     groups.iter().for_each(|change| node.requests.send(partition, change));
     applications.iter().for_each(|change| node.requests.send(partition, change));
     devices.len() + groups.len() + applications.len() > 0

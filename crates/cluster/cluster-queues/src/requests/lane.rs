@@ -21,6 +21,8 @@ pub(super) type OnAnswer = Box<dyn FnOnce(Answer<'_>) + Send>;
 /// The requests of one record.
 pub(super) struct Unstored {
     pub serial: u64,
+    /// The time in its header, unless that is the time of writing.
+    pub now_ms: Option<u64>,
     pub body: Vec<u8>,
     pub callbacks: Vec<OnStored>,
 }
@@ -69,20 +71,41 @@ impl Lane {
     }
 
     pub(super) fn push(&mut self, request: &[u8], is_urgent: bool, on_stored: Option<OnStored>) {
+        self.add(request, None, is_urgent, on_stored);
+    }
+
+    pub(super) fn push_as_of(&mut self, request: &[u8], now_ms: u64) {
+        self.add(request, Some(now_ms), true, None);
+    }
+
+    fn add(
+        &mut self,
+        request: &[u8],
+        now_ms: Option<u64>,
+        is_urgent: bool,
+        on_stored: Option<OnStored>,
+    ) {
         if self.is_closed {
             return;
         }
         self.bytes += request.len();
         self.is_urgent |= is_urgent;
         match self.records.back_mut().filter(|last| last.serial > self.sealed_serial) {
-            Some(last) if last.body.len() + request.len() <= RECORD_BYTES => {
+            Some(last)
+                if last.now_ms == now_ms && last.body.len() + request.len() <= RECORD_BYTES =>
+            {
                 last.body.extend_from_slice(request);
                 last.callbacks.extend(on_stored);
             }
             Some(_) | None => {
                 self.last_serial += 1;
                 let (serial, callbacks) = (self.last_serial, Vec::from_iter(on_stored));
-                self.records.push_back(Unstored { serial, body: request.to_vec(), callbacks });
+                self.records.push_back(Unstored {
+                    serial,
+                    now_ms,
+                    body: request.to_vec(),
+                    callbacks,
+                });
             }
         }
     }

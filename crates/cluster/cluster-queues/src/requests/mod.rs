@@ -20,7 +20,7 @@ use sluice_telemetry::clock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::lane::{Answer, Lane, OnAnswer, OnStored};
+use self::lane::{Answer, Lane, OnAnswer, OnStored, Unstored};
 use crate::codec;
 use crate::record::{Content, Header, OfPart};
 use crate::settings::Settings;
@@ -100,6 +100,11 @@ impl Requests {
     /// Like [`Self::send`], for a request that nobody waits for.
     pub(crate) fn send_soon(&self, partition: u32, change: &impl OfPart) {
         self.push(partition, &encode(change, 0), false);
+    }
+
+    /// Like [`Self::send`], for a small request that must be applied as of `now_ms`.
+    pub(crate) fn send_as_of(&self, partition: u32, change: &impl OfPart, now_ms: u64) {
+        self.lane(partition).change(|lane| lane.push_as_of(&encode(change, 0), now_ms));
     }
 
     /// Like [`Self::send`], for a request with a message. Waits while many others are unstored.
@@ -314,19 +319,15 @@ impl LaneWriter {
 
     async fn write_all(&self, writer: &dyn LogWriter) -> Result<(), WriteError> {
         let Inner { control, settings, .. } = &*self.requests.0;
-        let header = |serial| Header {
+        let header = |new: &Unstored| Header {
             writer: control.address(),
-            now_ms: clock::expiry_ms(),
+            now_ms: new.now_ms.unwrap_or_else(clock::wall_ms),
             control: control.position(),
             limits: settings.get().limits,
-            content: Content::Requests { serial },
+            content: Content::Requests { serial: new.serial },
         };
-        let records: Vec<_> = self
-            .lane()
-            .borrow()
-            .seal()
-            .map(|new| header(new.serial).with_body(&new.body))
-            .collect();
+        let records: Vec<_> =
+            self.lane().borrow().seal().map(|new| header(new).with_body(&new.body)).collect();
         let writes: Vec<_> = records.into_iter().map(|record| write(writer, record)).collect();
         for written in writes {
             written.await?;

@@ -475,7 +475,6 @@ impl Mover {
     ) -> MovePlan {
         let mut plan = MovePlan::default();
         let mut waiting_groups = HashSet::new();
-        let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
         let groups = subscriptions.index().groups();
         let handle =
@@ -488,7 +487,7 @@ impl Mover {
                 if !must_return(message, sent_below, member.session_ended || has_left) {
                     continue;
                 }
-            } else if message.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            } else if message.message.has_expired(message.expires_at_ms) {
                 plan.dropped.push(message.seq);
                 count_dropped(&self.log.journal(), DropReason::MessageExpired, group, message);
                 continue;

@@ -146,7 +146,7 @@ impl SessionViews {
 
     /// [`SessionView::disconnected_ms`], without waiting. It may be `None` while the session changes.
     pub fn disconnected_ms(&self, client_id: &ClientId) -> Option<u64> {
-        let local = self.registry.try_read(client_id, |it| it.offline_since_ms.map(clock::to_wall));
+        let local = self.registry.try_read(client_id, |it| it.disconnected_ms());
         local.unwrap_or_else(|| self.engine.shared_row(client_id)?.offline_since_ms)
     }
 
@@ -253,7 +253,7 @@ impl SessionViews {
             expiry_s: session.expiry_s,
             ends_at_ms: session.expires_at_ms().map(clock::to_wall),
             connected_ms: conn.map(|conn| conn.connected_ms),
-            disconnected_ms: session.offline_since_ms.map(clock::to_wall),
+            disconnected_ms: session.disconnected_ms(),
             address: conn
                 .and_then(|conn| conn.peer.address)
                 .map(|address| address.ip().to_string()),

@@ -268,6 +268,7 @@ impl Lifecycle {
         if session.conn.is_some() {
             return;
         }
+        session.begin_default_lifetime(&self.config);
         // If a connection is still watched, a claim has failed after it had an effect.
         let detail = "the session could not be given to a new connection";
         session.report.close(clock::wall_ms(), ReasonCode::UnspecifiedError, detail);
@@ -466,6 +467,7 @@ impl Lifecycle {
             self.events.record(ClientEventKind::SessionRemoved, client_id);
         }
         session.expiry_s = 0;
+        session.default_lifetime = None;
         // After a restart, `offline_since_ms` can be the end of the grace period for reconnecting.
         // Such a time in the future would delay the end of the session.
         session.offline_since_ms = session.offline_since_ms.map(|ms| ms.min(clock::steady_ms()));
@@ -522,7 +524,9 @@ impl Lifecycle {
     fn rebuilt_session(&self, client_id: &ClientId, row: SessionRow) -> Session {
         let sender = row.will.as_ref().and_then(|will| will.sender());
         let grant = sender.and_then(|it| it.follow_database(&self.security, client_id.as_str()));
-        Session { grant, ..self.registry.existing_session(client_id, row) }
+        let mut session = Session { grant, ..self.registry.existing_session(client_id, row) };
+        session.begin_default_lifetime(&self.config);
+        session
     }
 
     /// Ends the connection after a panic. Otherwise, the session would stay connected, keep

@@ -1,12 +1,10 @@
-//! Keeps the expiry of sessions and messages correct when the wall clock jumps.
+//! Keeps the expiry of sessions correct when the wall clock jumps.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_telemetry::clock;
-use tokio::time::Instant;
 
-use crate::dependencies::Dependencies;
 use crate::engine::Engine;
 use crate::state::registry::Registry;
 
@@ -23,20 +21,11 @@ const CLOCK_JUMP_PAGE_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct ClockCheck {
     registry: Arc<Registry>,
     engine: Arc<dyn Engine>,
-    max_message_ttl: Duration,
 }
 
 impl ClockCheck {
-    pub(crate) fn new(
-        dependencies: &Dependencies,
-        registry: &Arc<Registry>,
-        engine: &Arc<dyn Engine>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            registry: Arc::clone(registry),
-            engine: Arc::clone(engine),
-            max_message_ttl: dependencies.max_message_ttl,
-        })
+    pub(crate) fn new(registry: &Arc<Registry>, engine: &Arc<dyn Engine>) -> Arc<Self> {
+        Arc::new(Self { registry: Arc::clone(registry), engine: Arc::clone(engine) })
     }
 
     /// Stores the rows of offline sessions again after the wall clock has jumped. The sessions keep
@@ -44,27 +33,19 @@ impl ClockCheck {
     /// rows, the sessions would end too early or too late after a restart.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut stored_offset_ms = 0;
-        let mut last_jump = Instant::now();
         loop {
             tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
             let offset_ms = clock::wall_offset_ms();
             if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_JUMP_MS {
-                if last_jump.elapsed() > self.max_message_ttl {
-                    // Message expiry ignores a forward jump at first, so that queued messages do
-                    // not expire early. By now, the messages from before the last jump have
-                    // expired, unless they have a longer Message Expiry Interval, so expiry can
-                    // follow the wall clock again.
-                    clock::accept_forward_jump(offset_ms);
-                }
                 continue;
             }
-            last_jump = Instant::now();
             let mut clients = self.registry.clients_after("", CLOCK_JUMP_PAGE_SIZE);
             while let Some(last) = clients.last().cloned() {
                 for client_id in &clients {
                     let mut locked = self.registry.lock(client_id).await;
                     if let Some(session) = locked.session()
                         && session.offline_since_ms.is_some()
+                        && session.default_lifetime.is_none()
                     {
                         self.engine.store(client_id, session);
                     }

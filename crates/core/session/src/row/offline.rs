@@ -16,6 +16,8 @@ use super::updates::REPLACEMENT;
 pub struct OfflineSession {
     /// Must be higher than the incarnation of any earlier session of the client.
     pub incarnation: Incarnation,
+    /// In MQTT 3.x, Sluice has chosen the expiry interval.
+    pub version: ProtocolVersion,
     /// The Session Expiry Interval in seconds, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
     /// When the client disconnected, in milliseconds since the Unix epoch.
@@ -36,6 +38,7 @@ impl OfflineSession {
         let row = SessionRow::decode(value)?;
         Ok(Self {
             incarnation: row.incarnation,
+            version: row.version(),
             expiry_s: (row.expiry_s != NEVER).then_some(row.expiry_s),
             offline_since_ms: row.offline_since_ms.unwrap_or_else(clock::wall_ms),
             application: row.is_application(),
@@ -47,9 +50,8 @@ impl OfflineSession {
 
     /// Returns the row of the session, as if its client was last connected to `node`.
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
-        let Self { incarnation, expiry_s, offline_since_ms, owner, application, .. } = self;
-        // A placeholder: the next CONNECT stores the real protocol version.
-        let version = ProtocolVersion::V311;
+        let Self { incarnation, version, expiry_s, offline_since_ms, owner, application, .. } =
+            self;
         let expiry_s = expiry_s.unwrap_or(NEVER);
         let since_ms = Some(offline_since_ms);
         let epoch = incarnation.first_epoch();

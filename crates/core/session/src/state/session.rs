@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
 use sluice_storage::{Epoch, Incarnation, NodeId, QueueKey};
-use sluice_telemetry::clock;
+use sluice_telemetry::{clock, running_time};
 use thin_vec::ThinVec;
 use tokio::task::JoinHandle;
 
@@ -15,6 +15,7 @@ use super::crash::Crash;
 use super::will_in_progress::WillInProgress;
 use crate::client::conn::{Conn, EndReason};
 use crate::client::inbound_state::InboundState;
+use crate::config::Config;
 use crate::row::format::{NEVER, SessionRow};
 use crate::row::report::Report;
 use crate::row::will::{PendingWill, WillRow};
@@ -22,6 +23,16 @@ use crate::row::will::{PendingWill, WillRow};
 /// Estimates the memory of a session.
 pub(crate) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
     session_bytes(client_id.as_str().len() + will.map_or(0, WillRow::bytes))
+}
+
+/// The offline time of a session whose expiry interval Sluice has chosen. It is measured in
+/// [running time](running_time).
+#[derive(Clone, Copy)]
+pub(crate) struct DefaultLifetime {
+    /// The wall clock at the disconnect. The running time accounts for later changes of that clock.
+    disconnected_ms: u64,
+    /// When the expiry interval began, as a [`clock::steady_ms`] time.
+    began_ms: u64,
 }
 
 /// The state of a session, protected by its lock.
@@ -38,6 +49,7 @@ pub(crate) struct Session {
     /// When the client disconnected, as a [`clock::steady_ms`] time, or `None` while it is
     /// connected.
     pub(crate) offline_since_ms: Option<u64>,
+    pub(crate) default_lifetime: Option<DefaultLifetime>,
     /// The connection was lost when its node restarted, and `offline_since_ms` is the end of the
     /// grace period for reconnecting.
     pub(crate) has_grace_period: bool,
@@ -96,6 +108,7 @@ impl Session {
             queue_limit: row.queue_limit,
             conn: None,
             offline_since_ms: row.offline_since_ms.map(clock::to_steady),
+            default_lifetime: None,
             has_grace_period: row.has_grace_period(),
             has_left_group: row.has_left_group(),
             will: row.will,
@@ -123,7 +136,7 @@ impl Session {
             node,
             self.version,
             self.expiry_s,
-            self.offline_since_ms.map(clock::to_wall),
+            self.disconnected_ms(),
             self.will.clone(),
         )
         .with_application(self.application.is_some())
@@ -145,10 +158,35 @@ impl Session {
         QueueKey::of(client_id, self.application.is_some())
     }
 
+    /// When the client disconnected, by the wall clock.
+    pub(crate) fn disconnected_ms(&self) -> Option<u64> {
+        let since_ms = self.offline_since_ms?;
+        Some(
+            self.default_lifetime.map_or_else(|| clock::to_wall(since_ms), |it| it.disconnected_ms),
+        )
+    }
+
+    /// Call this for an offline session. Sluice chooses the expiry interval of an MQTT 3.x client,
+    /// and of a client that has asked for as much as it allows, or more.
+    pub(crate) fn begin_default_lifetime(&mut self, config: &Config) {
+        let is_default = self.version != ProtocolVersion::V5
+            || config.max_session_expiry_secs == Some(self.expiry_s);
+        if let Some(since_ms) = self.offline_since_ms
+            && is_default
+            && self.expiry_s > 0
+            && self.default_lifetime.is_none()
+        {
+            let disconnected_ms = clock::to_wall(since_ms);
+            let began_ms = running_time::counted_since_ms(disconnected_ms).max(since_ms);
+            self.default_lifetime = Some(DefaultLifetime { disconnected_ms, began_ms });
+        }
+    }
+
     /// When the session expires if the client does not reconnect, as a [`clock::steady_ms`] time.
     /// `None` if the client is connected, or if the session never expires.
     pub(crate) fn expires_at_ms(&self) -> Option<u64> {
         let since_ms = self.offline_since_ms?;
+        let since_ms = self.default_lifetime.map_or(since_ms, |it| it.began_ms);
         let never_expires = self.expiry_s == NEVER;
         (!never_expires).then(|| since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
     }

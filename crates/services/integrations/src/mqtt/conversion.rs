@@ -169,7 +169,7 @@ impl Converter {
         id: Option<MessageId>,
     ) -> Result<Option<Publication>, String> {
         let message = context.message;
-        let expiry_s = message.remaining_expiry_s(clock::expiry_ms());
+        let expiry_s = message.remaining_expiry_s(clock::wall_ms());
         if !self.format.includes(context)? || expiry_s == Some(0) {
             return Ok(None);
         }

@@ -56,7 +56,7 @@ impl RepublishTarget {
         id: &str,
     ) -> Result<Option<ReceivedMessage>, String> {
         let message = context.message;
-        let expiry_s = message.remaining_expiry_s(clock::expiry_ms());
+        let expiry_s = message.remaining_expiry_s(clock::wall_ms());
         if expiry_s == Some(0) || !self.reshape.includes(context)? {
             return Ok(None);
         }

@@ -34,7 +34,7 @@ use ahash::AHashSet;
 use parking_lot::Mutex;
 use sluice_storage::{AtomicLogOffset, LogOffset, QueueKey, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_telemetry::clock::expiry_ms;
+use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
@@ -250,7 +250,7 @@ impl Checkpointer {
         self.database.reopen_if_failed()?;
         self.saver.trim(&self.wal, self.settings().history_min_free_bytes);
         self.write_rows()?;
-        self.queues.check_bursts(expiry_ms());
+        self.queues.check_bursts(wall_ms());
         self.remove_expired_from_full_queues()?;
         self.apply_tenant_quotas(&mut progress.count_due);
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
@@ -336,7 +336,7 @@ impl Checkpointer {
                 after = seqs.last().copied().unwrap_or(u64::MAX);
                 cold.extend(self.expiries(queue_number, &seqs, sources)?);
             }
-            self.queues.expire(&key, queue_number, &cold, expiry_ms());
+            self.queues.expire(&key, queue_number, &cold, self.queues.expiry_ms(&key));
         }
         Ok(())
     }
@@ -346,9 +346,9 @@ impl Checkpointer {
     /// first page without an expired one. Returns `false` if the scan is unfinished, and the next
     /// checkpoint must continue it.
     fn remove_expired_from_application_queues(&self) -> Result<bool, StorageError> {
-        let now_ms = expiry_ms();
         let mut removed_count = 0;
         for (key, queue_number) in self.queues.application_backlogs() {
+            let now_ms = self.queues.expiry_ms(&key);
             let mut after = 0;
             while let Some((seqs, sources)) = self.queues.unread_after(&key, queue_number, after) {
                 after = seqs.last().copied().unwrap_or(u64::MAX);

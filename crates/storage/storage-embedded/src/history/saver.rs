@@ -10,7 +10,7 @@ use sluice_storage::facts::Journal;
 use sluice_storage::{HistoryPolicy, LogOffset, Position, StorageError, TenantStorage, encode_row};
 use sluice_storage_io::{Database, WriteBatch};
 use sluice_telemetry::Throttle;
-use sluice_telemetry::clock::{expiry_ms, wall_ms};
+use sluice_telemetry::clock::wall_ms;
 use tokio::time::Instant;
 
 use super::index::Index;
@@ -96,7 +96,8 @@ impl Saver {
         if self.state.lock().generation == self.recorder.generation() {
             self.sparing.apply_limits(wal, &policy);
         } else {
-            self.recorder.update(|index| index.apply_limits(&policy, expiry_ms()));
+            self.recorder
+                .update(|index| index.apply_limits(&policy, policy.with_margin().now_ms()));
         }
     }
 

@@ -13,7 +13,6 @@ use sluice_storage::{
     TenantStorage, encode_row,
 };
 use sluice_storage_io::{Database, WriteBatch};
-use sluice_telemetry::clock::expiry_ms;
 
 use super::index::Index;
 use super::notes::{self, Kind, SPACE};
@@ -101,7 +100,7 @@ impl State {
         let tenants = (self.in_log.len() + only_spared.count()).max(2);
         self.share = Some(stored.max_bytes / tenants as u64);
         let room_of = |tenant: &str| Self::room_of(&self.in_log, self.share, tenant);
-        self.spared.limit(room_of, stored.max_bytes / 4 * 3, stored.oldest_ms(expiry_ms()));
+        self.spared.limit(room_of, stored.max_bytes / 4 * 3, stored.oldest_ms(stored.now_ms()));
     }
 }
 
@@ -168,7 +167,8 @@ impl Sparing {
     /// Applies the limits to the index and to the spared messages. The database must have no notes
     /// of an earlier generation.
     pub(crate) fn apply_limits(&self, wal: &Wal, policy: &HistoryPolicy) {
-        let (stored, now_ms) = (policy.with_margin(), expiry_ms());
+        let stored = policy.with_margin();
+        let now_ms = stored.now_ms();
         self.follow_index();
         let has_spared = self.state.lock().spared.bytes() > 0;
         let result = if self.tenants.has_tenants() && stored.max_bytes > 0 {
@@ -234,7 +234,7 @@ impl Sparing {
                 let mut blocks = index.blocks_from(LogOffset::ZERO);
                 let (number, offsets, block) = blocks.next()?;
                 let is_too_old =
-                    block.newest_ms < stored.oldest_ms(expiry_ms()) && blocks.next().is_some();
+                    block.newest_ms < stored.oldest_ms(stored.now_ms()) && blocks.next().is_some();
                 let since_ms = index.header().since_ms.max(block.newest_ms.saturating_add(1));
                 (is_too_old || index.is_nearly_over(max_bytes))
                     .then_some((number, offsets, since_ms))
@@ -320,7 +320,7 @@ impl Sparing {
     ) -> Result<(), HistoryError> {
         let measured = self.state.lock().forget_measured(offsets.end);
         let tenants = measured.map_or_else(|| self.sizes(wal, offsets.clone()), Ok)?;
-        let is_recent = since_ms > stored.oldest_ms(expiry_ms());
+        let is_recent = since_ms > stored.oldest_ms(stored.now_ms());
         let (with_room, without): (BTreeSet<_>, BTreeSet<_>) = {
             let state = self.state.lock();
             tenants.into_keys().partition(|tenant| is_recent && state.has_room(tenant))

@@ -9,7 +9,6 @@ use sluice_storage::{
     LogIncarnation, LogOffset, MessageKind, MessageRef, PastMessage, Position, Seek, Selector,
     SourceId, Step, StorageError,
 };
-use sluice_telemetry::clock::expiry_ms;
 
 use crate::checkpoint::{CheckpointKind, Checkpointer};
 use crate::driver::Driver;
@@ -172,7 +171,8 @@ impl EmbeddedHistory {
     }
 
     fn oldest_ms(&self) -> u64 {
-        self.policy().oldest_ms(expiry_ms())
+        let policy = self.policy();
+        policy.oldest_ms(policy.now_ms())
     }
 
     /// Waits for the dispatcher. Returns `place`, or the end of the log if that is lower.

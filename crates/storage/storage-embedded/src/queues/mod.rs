@@ -847,6 +847,13 @@ impl Queues {
         self.update(key, queue_number, |queue| (queue.expire(cold, now_ms, limit), true));
     }
 
+    /// The time up to which a scan removes entries. It cannot tell a message's own expiry from the
+    /// queue's time to live, so it waits for the later one.
+    pub(crate) fn expiry_ms(&self, key: &QueueKey) -> u64 {
+        let (_, ttl_ms) = self.limits.of(key);
+        sluice_telemetry::running_time::expiry_ms(ttl_ms.unwrap_or(0))
+    }
+
     // === expired entries in APPLICATION queues ===
 
     /// The non-empty queues of APPLICATION clients and groups, with their numbers. Omits the queues

@@ -11,7 +11,7 @@ use sluice_storage::{
     pending_append,
 };
 use sluice_storage_io::Database;
-use sluice_telemetry::clock::expiry_ms;
+use sluice_telemetry::{clock, running_time};
 use tokio::sync::Semaphore;
 
 use crate::checkpoint::trigger::CheckpointTrigger;
@@ -283,7 +283,7 @@ impl QueueAppender for EmbeddedQueues {
     ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>> {
         Box::pin(async move {
             let log_range = log_range(&self.wal);
-            let now_ms = expiry_ms();
+            let now_ms = clock::wall_ms();
             let append = |append| self.queues.append(append, &log_range, now_ms);
             let results = appends.into_iter().map(append).collect();
             if self.queues.has_too_many_unstored_chunks() {
@@ -396,7 +396,7 @@ impl IntegrationQueues for EmbeddedQueues {
         Box::pin(async move {
             self.queues.set_retention_bytes(&queue, incarnation, limits.max_bytes);
             let max_age_ms = u64::try_from(limits.max_age.as_millis()).unwrap_or(u64::MAX);
-            let since_ms = expiry_ms().saturating_sub(max_age_ms);
+            let since_ms = running_time::expiry_ms(max_age_ms).saturating_sub(max_age_ms);
             self.remove_received_before(&queue, incarnation, since_ms).await?;
             self.queues.progress(&queue, incarnation)
         })

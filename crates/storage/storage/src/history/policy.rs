@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{TopicFilter, is_integration_topic, matches};
+use sluice_telemetry::running_time;
 
 use crate::erasure::Erasures;
 use crate::record::{Batch, MessageView};
@@ -65,6 +66,11 @@ impl HistoryPolicy {
         let birth = sluice_mqtt::sparkplug::birth_topic(topic);
         let mut topics = std::iter::once(topic).chain(birth.as_deref());
         topics.any(|topic| self.excluded.iter().any(|filter| matches(filter, topic)))
+    }
+
+    /// The present time for [`Self::oldest_ms`].
+    pub fn now_ms(&self) -> u64 {
+        running_time::expiry_ms(self.max_age_ms)
     }
 
     /// Messages that were received before this time are too old.

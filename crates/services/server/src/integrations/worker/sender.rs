@@ -206,7 +206,7 @@ impl IntegrationSender {
     }
 
     fn note_undelivered(&self, messages: &[(u64, MessageRef)], outcomes: &[Option<Outcome>]) {
-        let (client_id, now_ms) = (integration_client(&self.id), clock::expiry_ms());
+        let (client_id, now_ms) = (integration_client(&self.id), clock::wall_ms());
         for ((_, message), outcome) in messages.iter().zip(outcomes) {
             let is_expired = message.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
             let event = match outcome {
