@@ -13,6 +13,7 @@
 //! |---|---|---|
 //! | startup health | 1 until the broker has started | answers health checks, and reports a long wait |
 //! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
+//! | topic expiry | 1 in a cluster | deletes the expired messages of APPLICATION clients and groups |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
 //! | running time | 1 | stores for how long the broker has run, and what its wall clock showed |
@@ -45,6 +46,7 @@ mod storage;
 mod systemd;
 mod tenant_deletion;
 mod token_key;
+mod topic_expiry;
 
 pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};

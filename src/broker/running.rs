@@ -24,7 +24,7 @@ use super::reload::{ConfigSource, LiveSettings, Reloader};
 use super::startup::Startup;
 use super::storage::{self, StorageEngine, StoredData, fenced_error};
 use super::tenant_deletion::TenantDeletion;
-use super::{access, health, open_files, plan, problems, running_time, systemd};
+use super::{access, health, open_files, plan, problems, running_time, systemd, topic_expiry};
 use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 use crate::plan::Plan;
@@ -124,6 +124,11 @@ impl Broker {
         let mut background =
             start_housekeeping(&config, &node, services.application_topics.clone(), plan.clone());
         background.push(running_time::keep_stored(Arc::clone(&tables)));
+        if let Some((topics, peers)) = services.application_topics.clone().zip(peers.clone()) {
+            let run =
+                topic_expiry::run(&config.storage, topics, peers, Arc::clone(node.integrations()));
+            background.push(task::spawn("topic expiry", run));
+        }
 
         let health = health::Health::new(log, services.health, &node);
         let monitoring = Monitoring::new(

@@ -227,28 +227,27 @@ fn stalled_integration(node: &Broker) -> TcpListener {
     target
 }
 
-/// Waits until the topic of the cluster's only integration has a retention of at least a year. A
-/// restore sets a long retention, so that Kafka deletes no messages before a node starts.
-fn wait_for_long_retention(cluster: &Cluster) {
-    const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+/// Waits until the topic of the cluster's only integration has a size limit of at least a petabyte.
+/// A restore sets that, so that Kafka deletes no messages before a node starts.
+fn wait_for_large_retention(cluster: &Cluster) {
     let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
     let admin: AdminClient<DefaultClientContext> =
         ClientConfig::new().set("bootstrap.servers", services().kafka()).create().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let retention_ms = || {
+    let retention_bytes = || {
         let metadata = admin.inner().fetch_metadata(None, Duration::from_secs(30)).ok()?;
         let names = metadata.topics().iter().map(|topic| topic.name());
         let topics: Vec<_> =
             names.filter(|name| name.starts_with(prefix)).map(ResourceSpecifier::Topic).collect();
         let found = runtime.block_on(admin.describe_configs(&topics, &AdminOptions::new())).ok()?;
-        // The topic's name is a hash, but no other topic has such a long, finite retention.
-        let values = found.iter().flatten().filter_map(|topic| topic.get("retention.ms"));
+        // The topic's name is a hash, but no other topic has such a large, finite retention.
+        let values = found.iter().flatten().filter_map(|topic| topic.get("retention.bytes"));
         values.filter_map(|entry| entry.value.as_ref()?.parse::<u64>().ok()).max()
     };
     // Kafka's brokers learn of a change later than its controller.
     let deadline = Instant::now() + Duration::from_secs(30);
-    while retention_ms() < Some(YEAR_MS) {
-        assert!(Instant::now() < deadline, "retention.ms is {:?}", retention_ms());
+    while retention_bytes() < Some(1 << 50) {
+        assert!(Instant::now() < deadline, "retention.bytes is {:?}", retention_bytes());
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -315,7 +314,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
         check(&new.restore(&backup.stdout, &[]), true, "restored");
         eprintln!("{:?}: restored", started.elapsed());
     });
-    wait_for_long_retention(&new);
+    wait_for_large_retention(&new);
     // Discard the connections that the old cluster has opened to the integration's target.
     target.set_nonblocking(true).unwrap();
     while target.accept().is_ok() {}

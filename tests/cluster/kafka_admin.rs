@@ -63,6 +63,11 @@ impl KafkaAdmin {
         eventually(&description, || self.setting(topic, key).filter(|found| found == value));
     }
 
+    /// The first offset of partition 0, once it can be read.
+    pub(crate) fn start(&self, topic: &str) -> Option<i64> {
+        self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).ok().map(|(start, _)| start)
+    }
+
     /// The offset at which consumers of partition 0 stop.
     pub(crate) fn end(&self, topic: &str) -> i64 {
         self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).unwrap().1

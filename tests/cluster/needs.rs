@@ -369,6 +369,36 @@ fn a_reload_changes_the_settings_of_topics_or_says_why_not() {
     await_needs(&node, &[]);
 }
 
+/// APP-3: Kafka's own age limit would also count the time in which Sluice does not run.
+#[test]
+fn sluice_and_not_kafka_applies_the_age_limit_of_application_logs() {
+    let mut cluster = Cluster::new();
+    cluster.set("TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES", "retention.ms:2000");
+    let node = cluster.node().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    let (kafka, integration) = (&cluster.kafka, cluster.add_integration(&node));
+    Operator::login(&node).application_user();
+    let backend = Connect::v5("backend").user("app").persistent();
+    let mut client = Client::connect(&node, &backend);
+    client.subscribe("t", 1);
+    client.disconnect();
+    let mut publisher = Client::connect(&node, &Connect::v5("publisher").user("app"));
+    publisher.publish("t", "old", 1);
+    let topic = eventually("the topic exists", || {
+        let topics = application_topics(cluster.services.kafka(), &cluster.prefix);
+        topics.into_iter().find(|topic| topic.contains("backend"))
+    });
+    kafka.await_setting(&integration, "retention.ms", "-1");
+    kafka.await_setting(&topic, "retention.ms", "-1");
+    eventually("the message expires", || (kafka.start(&topic) == Some(1)).then_some(()));
+
+    // Release 0.3.0 has created its topics like this.
+    kafka.set(&topic, "retention.ms", "2000");
+    kafka.await_setting(&topic, "retention.ms", "-1");
+    let mut client = Client::connect(&node, &backend);
+    publisher.publish("t", "new", 1);
+    assert_eq!(client.recv_and_ack().payload(), "new");
+}
+
 #[test]
 fn oauth_is_refused_with_the_alternatives() {
     let mut cluster = Cluster::new();

@@ -26,7 +26,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// How many queues are opened or checked at the same time.
 const PARALLEL_QUEUES: usize = 256;
 /// The limits of an integration's queue until a node applies the configured ones. With the defaults
-/// of a new topic, Kafka could delete an old or large backlog in the meantime.
+/// of a new topic, Kafka could delete a large backlog in the meantime.
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_hours(100 * 365 * 24) };
 

@@ -195,8 +195,8 @@ impl TopicAdmin {
         watermarks(self.client.inner(), topic, partition as i32, self.timeout)
     }
 
-    /// Changes the size and age limits of an integration's topic, and lets it accept the largest
-    /// records. If Kafka does not allow that, the integration continues with the old limits.
+    /// Changes the size limit of an integration's topic, ends Kafka's age limit, and lets it accept
+    /// the largest records. If Kafka does not allow that, the integration continues with the old limits.
     pub(super) fn set_retention(
         &self,
         settings: &KafkaSettings,
@@ -207,7 +207,7 @@ impl TopicAdmin {
         let current = self.topic_settings(&topic)?;
         let mut changes = sizes_to_raise(&current, settings.max_message_bytes());
         changes.insert("retention.bytes".to_owned(), limits.max_bytes.to_string());
-        changes.insert("retention.ms".to_owned(), limits.max_age.as_millis().to_string());
+        changes.insert("retention.ms".to_owned(), "-1".to_owned());
         changes.retain(|key, value| current.get(key) != Some(value));
         if changes.is_empty() {
             return Ok(());

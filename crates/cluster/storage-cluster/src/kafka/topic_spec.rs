@@ -233,7 +233,8 @@ impl TopicKind {
                 &[("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")]
             }
             Self::Payloads { .. } | Self::Table | Self::State => &[("cleanup.policy", "compact")],
-            Self::Application => &[("cleanup.policy", "delete")],
+            // Sluice applies the age limit itself.
+            Self::Application => &[("cleanup.policy", "delete"), ("retention.ms", "-1")],
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Finds and deletes the Kafka topics of ended sessions and groups.
+//! Finds and deletes the Kafka topics of ended sessions and groups, and expires the others.
+
+use std::time::Duration;
 
 use crate::ids::{Incarnation, QueueKey};
 use crate::operation::{BoxFuture, StorageError};
@@ -16,4 +18,13 @@ pub trait ApplicationTopics: Send + Sync {
     fn orphans(&self, topics: Vec<String>, owners: &[TopicOwner]) -> Vec<String>;
 
     fn remove(&self, topic: String) -> BoxFuture<'_, Result<(), StorageError>>;
+
+    /// Deletes the messages that are older than these limits, except in the topics of the
+    /// integrations with these client IDs. A failure does not keep it from the other topics.
+    fn expire<'a>(
+        &'a self,
+        clients: Option<Duration>,
+        groups: Option<Duration>,
+        integrations: &'a [String],
+    ) -> BoxFuture<'a, Result<(), StorageError>>;
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sluice_cluster_queues::application::{Stored, TopicState};
 use sluice_storage::{QueueEntry, StorageError};
+use sluice_telemetry::clock;
 use tokio::sync::Semaphore;
 
 use super::delivery_state::DeliveryState;
@@ -156,7 +157,9 @@ impl Appender {
         let end = log.counts.lock().end();
         let (payload, count) = pack::encode(end, entries, self.producer.max_payload_bytes());
         let times = entries[..count].iter().map(|entry| entry.message.batch().received_at_ms());
-        let time_ms = times.max().and_then(|newest| i64::try_from(newest).ok());
+        // Kafka refuses a time in the future, which a clock may have shown before its correction.
+        let time_ms =
+            times.max().and_then(|newest| i64::try_from(newest.min(clock::wall_ms())).ok());
         let headers = Some(pack::kafka_headers(first_record, Some(end)));
         (vec![LogRecord { payload, time_ms, headers }], count)
     }

@@ -159,6 +159,7 @@ impl ConsumerPool {
         let time = Offset::Offset(i64::try_from(time_ms).unwrap_or(i64::MAX));
         list.add_partition_offset(topic, 0, time).map_err(failed)?;
         let found = self.control.offsets_for_times(list, METADATA_TIMEOUT).map_err(failed)?;
+        found.elements().iter().try_for_each(|partition| partition.error()).map_err(failed)?;
         match found.elements().first().map(|partition| partition.offset()) {
             Some(Offset::Offset(offset)) => Ok(Some(u64::try_from(offset).unwrap_or(0) + 1)),
             Some(_) | None => Ok(None),

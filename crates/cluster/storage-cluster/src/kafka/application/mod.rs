@@ -23,6 +23,7 @@ mod append;
 mod consumer_pool;
 mod counts;
 mod delivery_state;
+mod expiry;
 mod log;
 #[cfg(test)]
 mod mock_tests;

@@ -6,11 +6,13 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_storage::{
     ApplicationTopics, BoxFuture, Incarnation, QueueKey, StorageError, TopicOwner,
 };
 
+use super::expiry::expire;
 use super::names::{GROUP_DIGEST_BYTES, client_topic_part, group_topic_part};
 use super::registry::Registry;
 use crate::kafka::threads::blocking;
@@ -124,6 +126,28 @@ impl ApplicationTopics for KafkaApplicationTopics {
 
     fn remove(&self, topic: String) -> BoxFuture<'_, Result<(), StorageError>> {
         Box::pin(self.0.delete_topic(topic))
+    }
+
+    fn expire<'a>(
+        &'a self,
+        clients: Option<Duration>,
+        groups: Option<Duration>,
+        integrations: &'a [String],
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        let others: HashSet<String> = integrations.iter().map(|id| client_topic_part(id)).collect();
+        Box::pin(async move {
+            let (prefixes, mut result) = (self.prefixes(), Ok(()));
+            for topic in self.list_topics().await? {
+                let max_age = match prefixes.parse(&topic) {
+                    Some(ParsedTopic::Client(id, _)) if !others.contains(id) => clients,
+                    Some(ParsedTopic::Group(..)) => groups,
+                    Some(ParsedTopic::Client(..)) | None => continue,
+                };
+                let expired = expire(&self.0, &topic, max_age).await;
+                result = result.and(expired);
+            }
+            result
+        })
     }
 }
 

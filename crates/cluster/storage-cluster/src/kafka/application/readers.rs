@@ -10,14 +10,18 @@ use sluice_storage::{
     IntegrationQueues, PacketIdRange, Page, QueueKey, QueueLifecycle, QueueReader, QueueState,
     RetentionLimits, SessionQueues, StorageError, pending_append,
 };
+use sluice_telemetry::Throttle;
 
 use super::delivery_state::DeliveryState;
+use super::expiry::remove_older_than;
 use super::log::LogContext;
 use super::registry::Registry;
 use crate::kafka::threads::blocking;
 
 /// How long a new connection waits until the delivery state is saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+static EXPIRY_LOG: Throttle = Throttle::per_minute();
 
 pub(super) struct Readers {
     registry: Arc<Registry>,
@@ -110,6 +114,13 @@ impl Readers {
         }
         let bounds = self.registry.bounds(&log.topic).await?.ok_or_else(|| log.deleted())?;
         log.set_bounds(&self.context.consumers, bounds).await?;
+        // The next call finds the new bounds. A failure must not stop the integration.
+        if let Err(error) =
+            remove_older_than(&self.registry, &log.topic, bounds, limits.max_age).await
+            && EXPIRY_LOG.ready().is_some()
+        {
+            tracing::info!(%error, "cannot delete expired messages from Kafka; will retry");
+        }
         let (position, saved_marks) = {
             let state = log.state.lock();
             (state.acked_below(), state.marks)
