@@ -1,5 +1,6 @@
 //! The command line program. Exit codes: 0 for success, 1 for an error while running, 2 for invalid
-//! arguments or an invalid configuration. `ctl`, `bench`, `verify` and `plan` define their own.
+//! arguments or an invalid configuration, 3 for a repair that has found lost data. `ctl`, `bench`,
+//! `verify` and `plan` define their own.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -21,6 +22,7 @@ use sluice_loadgen::{BenchArgs, VerifyArgs};
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
+const EXIT_DATA_LOST: u8 = 3;
 
 /// See `build.rs`.
 const COMMIT: &str = match option_env!("SLUICE_COMMIT") {
@@ -90,6 +92,7 @@ enum Command {
     #[cfg(feature = "cluster")]
     AddPartitions(ConfigArgs),
     /// Save what is readable in the data of a stopped broker or cluster, and report what was lost.
+    /// The exit code is 3 if data is lost.
     Repair {
         #[command(flatten)]
         args: RepairArgs,
@@ -132,8 +135,11 @@ fn main() -> ExitCode {
         #[cfg(feature = "cluster")]
         Command::AddPartitions(args) => with_config(file(args), add_partitions),
         Command::Repair { args, config } => with_config(file(config), |loaded| {
-            let repaired = repair::run(&args, &loaded.config, &mut io::stdout());
-            repaired.map_or_else(|error| fail(EXIT_FAILURE, &error), |()| ExitCode::SUCCESS)
+            match repair::run(&args, &loaded.config, &mut io::stdout()) {
+                Ok(false) => ExitCode::SUCCESS,
+                Ok(true) => ExitCode::from(EXIT_DATA_LOST),
+                Err(error) => fail(EXIT_FAILURE, &error),
+            }
         }),
         Command::Completion { shell } => completion(shell),
         Command::Manual { folder } => match clap_mangen::generate_to(Cli::command(), folder) {

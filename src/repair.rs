@@ -24,7 +24,8 @@ pub struct RepairArgs {
     encryption: EncryptionArgs,
 }
 
-pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<(), BoxError> {
+/// Returns whether the report lists a loss.
+pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<bool, BoxError> {
     let encryption = args.encryption.load()?;
     if encryption.is_enabled() && config.storage.engine == EngineKind::Embedded {
         return Err("only the repair of a cluster writes a backup that can be encrypted".into());
@@ -44,7 +45,7 @@ pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<()
     }
 }
 
-fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Result<(), BoxError> {
+fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Result<bool, BoxError> {
     // `as_folder_owner` would create the folder.
     if !folder.is_dir() {
         return Err(format!("no folder {}; check storage.embedded.path", folder.display()).into());
@@ -57,6 +58,7 @@ fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Resul
             writeln!(out, "Cannot read the event files: {error}")?;
         }
         out.flush()?;
+        let has_losses = repair.has_losses();
         if !repair.is_needed() {
             writeln!(out, "No repair is needed. Nothing was changed.")?;
         } else if args.dry_run {
@@ -66,7 +68,7 @@ fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Resul
             let originals = originals.display();
             writeln!(out, "Repaired. The replaced files and this report are in {originals}.")?;
         }
-        Ok(())
+        Ok(has_losses)
     })
 }
 

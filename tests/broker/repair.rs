@@ -10,7 +10,7 @@ use sluice_harness::operator::{self, Operator};
 use sluice_harness::programs::text;
 use sluice_harness::support::{Broker, Client, Connect, Level, Start};
 
-use crate::backup::{fails, succeeds};
+use crate::backup::fails;
 
 fn setup() -> Start {
     operator::setup().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).allow_log("stopped")
@@ -67,7 +67,7 @@ fn expect_block(broker: &Broker) {
 }
 
 /// Expects that the start fails, that neither it nor a dry run changes anything, and that the
-/// broker starts after a repair. Returns the report.
+/// broker starts after a repair. The exit codes must say whether data is lost. Returns the report.
 fn fail_repair_and_start(broker: &mut Broker, damaged: &Path) -> String {
     let (data, name) = (broker.data(), damaged.to_str().unwrap());
     let before = files(&data);
@@ -75,11 +75,14 @@ fn fail_repair_and_start(broker: &mut Broker, damaged: &Path) -> String {
     assert!(files(&data) == before, "the failed start changed the folder");
     assert!(log.contains(name) && log.contains("sluice repair"), "{log}");
     let dry_run = repair(&data, &["--dry-run"]);
-    succeeds(&dry_run);
     assert!(files(&data) == before, "the dry run changed the folder");
-    succeeds(&repair(&data, &[]));
+    let repaired = repair(&data, &[]);
     let report = fs::read_to_string(data.join("before-repair-1/report.txt")).unwrap();
     assert!(report.contains(name) && text(&dry_run).contains(&report), "{report}");
+    let code = if report.contains("Nothing is lost") { 0 } else { 3 };
+    for output in [dry_run, repaired] {
+        assert_eq!(output.status.code(), Some(code), "{}", text(&output));
+    }
     assert!(text(&repair(&data, &[])).contains("No repair is needed"));
     broker.start_again();
     report

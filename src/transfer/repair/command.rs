@@ -34,26 +34,28 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 const NEXT_STEP: &str = "The backup is complete, and Kafka is unchanged. Run `sluice restore` with \
                          a new TB_KAFKA_PREFIX and CACHE_PREFIX, and start the nodes with these.";
 
-/// Without a `file`, this only reports.
+/// Without a `file`, this only reports. Returns whether the report lists a loss.
 pub(crate) fn run(
     config: &Config,
     file: Option<&Path>,
     encryption: &Encryption,
     out: &mut dyn Write,
-) -> Result<(), BoxError> {
+) -> Result<bool, BoxError> {
     let temp_dir = std::env::temp_dir();
     let repair_into = |folder: &Path, out: &mut dyn Write| {
         let files = [scratch(folder, encryption)?, scratch(folder, encryption)?];
         encryption.write(out, |out| repair(config, files, out))
     };
-    match file {
+    let report = match file {
         None => {
             let report = repair_into(&temp_dir, &mut io::sink())?;
             writeln!(out, "{report}Nothing was written. To save this, use --output FILE.")?;
+            report
         }
         Some(file) if file == Path::new(STDIO) => {
             let report = repair_into(&temp_dir, out)?;
             writeln!(io::stderr(), "{report}{NEXT_STEP}")?;
+            report
         }
         // It may be the last backup from before the damage.
         Some(file) if file.symlink_metadata().is_ok() => {
@@ -61,15 +63,18 @@ pub(crate) fn run(
         }
         Some(file) => {
             let folder = std::path::absolute(file)?.with_file_name("");
-            write_whole(file, |mut backup| {
+            let report = write_whole(file, |mut backup| {
                 let report = repair_into(&folder, &mut backup).map_err(other_error)?;
                 // No backup without its report.
-                write!(out, "{report}").map_err(other_error)
+                write!(out, "{report}").map_err(other_error)?;
+                Ok(report)
             })?;
             writeln!(out, "{NEXT_STEP}")?;
+            report
         }
-    }
-    Ok(out.flush()?)
+    };
+    out.flush()?;
+    Ok(report.has_losses())
 }
 
 fn scratch(folder: &Path, encryption: &Encryption) -> Result<Scratch, BoxError> {

@@ -19,6 +19,16 @@ pub(super) struct Report {
     pub messages: u64,
 }
 
+impl Report {
+    /// A skipped record counts, because nobody knows what it contained.
+    pub(super) fn has_losses(&self) -> bool {
+        !self.skipped.is_empty()
+            || self.may_lack_rows
+            || !self.queues.without_checkpoint.is_empty()
+            || !self.queues.without_payload.is_empty()
+    }
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { skipped, may_lack_rows, queues, sessions, messages } = self;

@@ -103,7 +103,10 @@ impl Stage {
         damaged.iter().for_each(|batch| batch.set_damaged(true));
         let output = self.sluice(&["repair", "--output", file]);
         damaged.iter().for_each(|batch| batch.set_damaged(false));
-        assert!(output.status.success(), "{output:?}");
+        let report = String::from_utf8_lossy(&output.stdout);
+        let losses = ["Skipped ", "lost its checkpoint", "are left out", "ACCESS MAY BE WIDER"];
+        let code = if losses.iter().any(|loss| report.contains(loss)) { 3 } else { 0 };
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert_eq!(self.segments.last_changes(), before, "the repair has changed Kafka");
 
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

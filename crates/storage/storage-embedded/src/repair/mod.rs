@@ -15,7 +15,7 @@ use sluice_storage::{DataFormat, LogOffset, StorageError, Table};
 use sluice_storage_io::Space;
 
 use self::queues::QueueSurvey;
-use self::report::Report;
+use self::report::{LOSSES_TITLE, Report};
 use self::state::SalvagedState;
 use crate::backup::{has_unfinished_restore, unmovable_part};
 use crate::database::records::Checkpoint;
@@ -59,6 +59,11 @@ impl Repair {
     /// Lists the damage, the losses, and the ways in which access may have become wider.
     pub fn report(&self) -> &str {
         &self.report
+    }
+
+    /// Whether the report lists a loss. Only its text survives an interrupted repair.
+    pub fn has_losses(&self) -> bool {
+        self.report.lines().any(|line| line == LOSSES_TITLE)
     }
 
     /// Whether anything must change. Damage in old messages needs no repair: the broker skips it.

@@ -6,6 +6,9 @@ use std::fmt;
 use sluice_storage::{QueueKey, Table};
 use sluice_storage_io::Space;
 
+/// The line of a report under which its losses follow.
+pub(super) const LOSSES_TITLE: &str = "Lost:";
+
 /// The tables that decide who has access, and the consequences of losing some of their rows.
 const ACCESS_RISKS: [(Table, &str); 5] = [
     (
@@ -82,7 +85,7 @@ impl fmt::Display for Report {
         if losses.is_empty() {
             return writeln!(f, "Nothing is lost.");
         }
-        section(f, "Lost:", &losses)?;
+        section(f, LOSSES_TITLE, &losses)?;
         let risks =
             ACCESS_RISKS.iter().filter(|risk| self.incomplete.contains(&Space::Table(risk.0)));
         let risks: Vec<_> = risks.map(|risk| risk.1).collect();
