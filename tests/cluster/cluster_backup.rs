@@ -374,6 +374,34 @@ fn messages_that_move_during_a_backup_are_restored() {
     assert_eq!(take_numbers(&mut session(&node, "dev-stays"), 0), 10);
 }
 
+/// STO-13: each of these faults would show only after the existing data is deleted.
+#[test]
+fn a_restore_deletes_nothing_if_kafka_would_refuse_the_backup() {
+    let cluster = Cluster::new();
+    let mut node = cluster.first_node();
+    subscribe_offline(&node, "app", "t");
+    let mut sender = publisher(&node);
+    publish(&mut sender, "t", 0..5);
+    let backup = back_up(&node, Path::new("-")).stdout;
+    publish(&mut sender, "t", 5..10);
+    node.stop();
+    for (name, value, need) in [
+        (
+            "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES",
+            "compression.type:unknown",
+            "kafka-topic-creation",
+        ),
+        ("TCP_NETTY_MAX_PAYLOAD_SIZE", "20000000", "kafka-record-size"),
+    ] {
+        let mut changed = Cluster(cluster.0.clone());
+        changed.0.push((name.into(), value.into()));
+        check(&changed.restore(&backup, &["--overwrite"]), false, need);
+    }
+    node.start_again();
+    publisher(&node).publish("t", "end", 1);
+    assert_eq!(take_numbers(&mut session(&node, "app"), 0), 10);
+}
+
 /// STO-13: Redis is only a cache, so a backup is complete although Redis has lost everything.
 #[test]
 fn a_backup_is_complete_after_redis_has_restarted_empty() {

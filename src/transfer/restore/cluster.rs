@@ -16,12 +16,13 @@ use sluice_storage::{
     BatchBuilder, GroupId, Incarnation, MessageRef, NodeId, QueueKey, Row, StorageError, Stores,
     Table, is_integration, retained_message, retained_row,
 };
+use sluice_storage_cluster::kafka::obstacles_to_storing;
 use sluice_storage_embedded::{ClusterItem, Contents};
 use sluice_tenants::is_tenant_row;
 
 use super::queues::RestoredQueues;
 use super::seekable::SeekableBackup;
-use crate::broker::{IncompleteCommand, IncompleteMarker};
+use crate::broker::{IncompleteCommand, IncompleteMarker, kafka_settings};
 use crate::config::Config;
 use crate::config::record_limit::max_record_bytes;
 use crate::error::BoxError;
@@ -45,6 +46,10 @@ struct BackupTables {
     /// The messages to which the limit of a DEVICE queue applies.
     queue_lengths: HashMap<QueueKey, usize>,
     queue_bytes: HashMap<QueueKey, u64>,
+    /// The size of each APPLICATION client's queue.
+    application_bytes: HashMap<QueueKey, u64>,
+    /// The queues that must belong to a session.
+    session_queues: HashSet<QueueKey>,
     /// The groups that have a backlog.
     backlogs: HashSet<QueueKey>,
     /// The size of the largest row or message that must fit into a Kafka record.
@@ -62,12 +67,17 @@ impl BackupTables {
                 let (queued, packet_id) = decode_message(message)?;
                 self.largest_record = self.largest_record.max(message.len());
                 let queue = decode_queue(queue)?;
+                let bytes = queued.message.batch().message_bytes(0) as u64;
+                if queue.client().is_some() && queued.group.is_none() {
+                    self.session_queues.insert(queue.clone());
+                }
                 if queue.client().is_none() {
                     self.backlogs.insert(queue);
                 } else if !queue.is_application() && queued.group.zip(packet_id).is_none() {
-                    *self.queue_bytes.entry(queue.clone()).or_default() +=
-                        queued.message.batch().message_bytes(0) as u64;
+                    *self.queue_bytes.entry(queue.clone()).or_default() += bytes;
                     *self.queue_lengths.entry(queue).or_default() += 1;
+                } else if queue.is_application() && !queue.is_integration() {
+                    *self.application_bytes.entry(queue).or_default() += bytes;
                 }
             }
             ClusterItem::Row { table: Table::Sessions, key, value } => {
@@ -89,6 +99,40 @@ impl BackupTables {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a cluster with this configuration could not store all of it.
+    fn check(&self, config: &Config) -> Result<(), BoxError> {
+        if let Some((queue, length)) = self.queue_lengths.iter().max_by_key(|(_, length)| **length)
+        {
+            check_queue_length(config, queue, *length)?;
+        }
+        if let Some((queue, bytes)) = self.queue_bytes.iter().max_by_key(|(_, bytes)| **bytes) {
+            check_queue_bytes(config, queue, *bytes)?;
+        }
+        if let Some(limit) = config.storage.application.bytes
+            && let Some((queue, bytes)) =
+                self.application_bytes.iter().find(|(_, bytes)| **bytes > limit)
+        {
+            return Err(format!(
+                "{bytes} bytes are waiting for {queue}, but retention.bytes in \
+                 queue.kafka.app-persisted-msg.topic-properties is {limit}: increase it, so that no \
+                 message is lost"
+            )
+            .into());
+        }
+        check_record_size(config, self.largest_record)?;
+        let owned: HashSet<QueueKey> = self
+            .sessions
+            .iter()
+            .map(|(id, session)| QueueKey::of(id, session.application))
+            .collect();
+        match self.session_queues.difference(&owned).next() {
+            Some(queue) => {
+                Err(format!("the backup has messages for {queue}, but no session").into())
+            }
+            None => Ok(()),
+        }
     }
 
     /// The queue of each group. Any APPLICATION member makes it an APPLICATION group.
@@ -141,8 +185,8 @@ pub(super) fn restore(
     Ok(("the cluster".into(), contents.map_err(other_error)?))
 }
 
-/// Replaces the data of a cluster. A damaged backup changes nothing. `progress` receives the number
-/// of bytes that were checked.
+/// Replaces the data of a cluster. Everything that can be checked is checked before the first
+/// change. `progress` receives the number of bytes that were checked.
 fn restore_cluster(
     config: Config,
     file: &Arc<SeekableBackup>,
@@ -154,19 +198,19 @@ fn restore_cluster(
     let backup_ms = backup.info().created_at_ms;
     let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
-    if let Some((queue, length)) = loaded.queue_lengths.iter().max_by_key(|(_, length)| **length) {
-        check_queue_length(&config, queue, *length)?;
-    }
-    if let Some((queue, bytes)) = loaded.queue_bytes.iter().max_by_key(|(_, bytes)| **bytes) {
-        check_queue_bytes(&config, queue, *bytes)?;
-    }
-    check_record_size(&config, loaded.largest_record)?;
+    loaded.check(&config)?;
+    let groups = loaded.groups()?;
     with_stores(config, async |config, stores, engine| {
         let cluster = engine.cluster().ok_or("this is the backup of a cluster")?;
         // Kafka may have lowered the limit.
         check_record_size(config, loaded.largest_record)?;
-        if !overwrite {
-            ensure_empty(&stores)?;
+        if has_data(&stores)? {
+            if !overwrite {
+                return Err(
+                    "the cluster already contains data; add --overwrite to replace it".into()
+                );
+            }
+            check_kafka(config).await?;
         }
         let mut writer = ImportWriter::new(config, stores.clone());
         loaded.rows.push(Restore::of_backup(backup_ms).row());
@@ -174,7 +218,7 @@ fn restore_cluster(
         if !has_sessions {
             return replace_tables(&mut writer, &stores, &NON_SESSION_TABLES, loaded.rows).await;
         }
-        let restored = replace_all(&mut writer, &stores, &cluster, loaded, file).await;
+        let restored = replace_all(&mut writer, &stores, &cluster, loaded, groups, file).await;
         let advice = "the restore is incomplete, repeat it with --overwrite";
         restored.map_err(|error| format!("{error}; {advice}").into())
     })?;
@@ -196,13 +240,24 @@ fn check_record_size(config: &Config, bytes: usize) -> Result<(), BoxError> {
     .into())
 }
 
-fn ensure_empty(stores: &Stores) -> Result<(), BoxError> {
+fn has_data(stores: &Stores) -> Result<bool, StorageError> {
     for table in Table::ALL {
         if !stored_keys(stores, table)?.is_empty() {
-            return Err("the cluster already contains data; add --overwrite to replace it".into());
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
+}
+
+/// Fails unless Kafka will take and keep whatever a restore may write.
+async fn check_kafka(config: &Config) -> Result<(), BoxError> {
+    let settings = kafka_settings(config);
+    let needs = tokio::task::spawn_blocking(move || obstacles_to_storing(settings)).await??;
+    if needs.is_empty() {
+        return Ok(());
+    }
+    let needs = Vec::from_iter(needs.iter().map(ToString::to_string)).join("\n  ");
+    Err(format!("Kafka might not store the backup, so nothing was changed:\n  {needs}").into())
 }
 
 /// Stores `rows`, and deletes all other rows of `tables`.
@@ -235,6 +290,7 @@ async fn replace_all(
     stores: &Stores,
     cluster: &Cluster,
     mut loaded: BackupTables,
+    groups: HashMap<GroupId, QueueKey>,
     file: &Arc<SeekableBackup>,
 ) -> Result<(), BoxError> {
     writer.append_rows(vec![IncompleteMarker::row(IncompleteCommand::Restore)]).await?;
@@ -253,7 +309,7 @@ async fn replace_all(
     replace_tables(writer, stores, &Table::ALL, std::mem::take(&mut loaded.rows)).await?;
     cluster.queues().clear_groups();
 
-    let mut queues = RestoredQueues::new(cluster.queues().clone(), loaded.groups()?);
+    let mut queues = RestoredQueues::new(cluster.queues().clone(), groups);
     for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
     }
@@ -308,11 +364,11 @@ mod tests {
     /// More than the default packet size limit of 10 MiB allows.
     const TOO_LARGE: usize = 11 << 20;
 
-    /// Returns whether the restore asks for a higher packet size limit. The storage path is
-    /// deliberately invalid, which proves that the size is checked before the storage is opened.
-    fn is_too_large(
+    /// Returns the error of a restore. The storage path is deliberately invalid, so any other error
+    /// shows that the backup is checked before the storage is opened.
+    fn refusal(
         write: impl FnOnce(&mut ClusterBackupWriter<'_>) -> Result<(), BackupError>,
-    ) -> bool {
+    ) -> String {
         let mut file = NamedTempFile::new().unwrap();
         let mut backup = ClusterBackupWriter::start(&mut file).unwrap();
         let written = write(&mut backup);
@@ -320,34 +376,46 @@ mod tests {
         let loaded = config::load(None, &Env::new()).unwrap_or_else(|errors| panic!("{errors}"));
         let mut config = loaded.config;
         config.storage.embedded.path = file.path().join("data");
+        config.storage.application.bytes = Some(2 * TOO_LARGE as u64);
         let backup = Arc::new(SeekableBackup::open(file.path(), None).unwrap());
-        let restored = restore_cluster(config, &backup, true, &mut |_| {});
-        restored.is_err_and(|error| error.to_string().contains("max_payload_size"))
+        restore_cluster(config, &backup, true, &mut |_| {}).unwrap_err().to_string()
+    }
+
+    /// The error for a backup with only these messages for one client.
+    fn refusal_of_messages(is_application: bool, count: usize, bytes: usize) -> String {
+        let batch = batch_of("publisher", &["x".repeat(bytes).as_str()], None);
+        let body: &[u8] = batch.body();
+        // The fields of a QoS 1 message, as `cluster_format` encodes them.
+        let none = None::<u64>;
+        let message = encode_row(&(1_u8, false, Vec::<u32>::new(), none, none, 0_u16, false, body));
+        let queue = encode_row(&(true, is_application, "client"));
+        refusal(|backup| (0..count).try_for_each(|_| backup.message(&queue, &message)))
     }
 
     /// STO-13
     #[test]
     fn a_row_above_the_record_limit_is_refused_before_anything_is_deleted() {
         for (bytes, expected) in [(10 << 20, false), (TOO_LARGE, true)] {
-            let is_refused = is_too_large(|backup| {
+            let error = refusal(|backup| {
                 backup.table(Table::Integrations)?;
                 backup.row(b"id/1", &vec![0; bytes])
             });
-            assert_eq!(is_refused, expected, "{bytes} bytes");
+            assert_eq!(error.contains("max_payload_size"), expected, "{bytes} bytes");
         }
     }
 
     /// STO-13
     #[test]
     fn a_message_above_the_record_limit_is_refused() {
-        let batch = batch_of("publisher", &["x".repeat(TOO_LARGE).as_str()], None);
-        let body: &[u8] = batch.body();
-        // The fields of a QoS 1 message, as `cluster_format` encodes them.
-        let none = None::<u64>;
-        let message = encode_row(&(1_u8, false, Vec::<u32>::new(), none, none, 0_u16, false, body));
         for is_application in [false, true] {
-            let queue = encode_row(&(true, is_application, "client"));
-            assert!(is_too_large(|backup| backup.message(&queue, &message)));
+            assert!(refusal_of_messages(is_application, 1, TOO_LARGE).contains("max_payload_size"));
         }
+    }
+
+    /// STO-13
+    #[test]
+    fn messages_that_no_queue_would_keep_are_refused() {
+        assert!(refusal_of_messages(true, 23, 1 << 20).contains("retention.bytes"));
+        assert!(refusal_of_messages(false, 1, 1).contains("but no session"));
     }
 }

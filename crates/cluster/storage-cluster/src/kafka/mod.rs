@@ -57,7 +57,7 @@ mod topic_spec;
 
 pub use application::{ApplicationLogs, LiveTopics, LogsOf};
 pub use earlier::EarlierTopics;
-pub use needs::{KafkaNeeds, Prepared, inspect, prepare};
+pub use needs::{KafkaNeeds, Prepared, inspect, obstacles_to_storing, prepare};
 pub use open::Kafka;
 pub use readable::Skipped;
 pub use salvage::{DamagedKafka, RecordChecks};

@@ -19,6 +19,7 @@ use super::read::{BackupReader, BackupSink, Contents};
 use crate::database::BATCH_BYTES;
 use crate::database::fjall_database::FjallDatabase;
 use crate::database::records::row_record;
+use crate::folder::check::CheckedFolder;
 use crate::folder::format_file;
 use crate::folder::unfinished_repair::refuse_unfinished_repair;
 use crate::private_folders;
@@ -33,8 +34,8 @@ const CACHE_BYTES: u64 = 1 << 20;
 
 impl<R: Read> BackupReader<R> {
     /// Writes the backup into a data folder, creating the folder if necessary. Existing data is
-    /// replaced only with `overwrite`, and only after the whole backup has been read. The rows in
-    /// `added` are stored with it, and must have new keys.
+    /// replaced only with `overwrite`, and only by data that passes the checks of a start. The
+    /// rows in `added` are stored with it, and must have new keys.
     pub fn restore(
         self,
         folder: &Path,
@@ -48,7 +49,8 @@ impl<R: Read> BackupReader<R> {
         let lock = FolderLock::take(folder)?;
         refuse_unfinished_repair(folder)?;
         finish_restore(folder)?;
-        if !overwrite && PARTS.iter().any(|part| folder.join(part).exists()) {
+        let has_data = PARTS.iter().any(|part| folder.join(part).exists());
+        if has_data && !overwrite {
             return Err(BackupError::new(format!(
                 "{} already contains data; add --overwrite to replace it",
                 folder.display()
@@ -56,7 +58,12 @@ impl<R: Read> BackupReader<R> {
         }
         let restoring = folder.join(RESTORING);
         remove_folder(&restoring)?;
-        let written = self.write_to(&restoring, added, progress);
+        let written = self.write_to(&restoring, added, progress).and_then(|contents| {
+            if has_data {
+                check_startable(&restoring)?;
+            }
+            Ok(contents)
+        });
         if written.is_err() {
             remove_folder(&restoring)?;
         }
@@ -99,6 +106,16 @@ impl<R: Read> BackupReader<R> {
         target.finish()?;
         Ok(contents)
     }
+}
+
+/// Right checksums only show that a backup is as its writer has left it.
+fn check_startable(restored: &Path) -> Result<(), BackupError> {
+    CheckedFolder::check(restored).map(drop).map_err(|error| {
+        BackupError::new(format!(
+            "a broker could not start from this backup ({error}). Nothing was changed. To save what \
+             is readable, restore it into an empty folder, and run `sluice repair` there"
+        ))
+    })
 }
 
 /// Fails if one of the [`PARTS`] is a symbolic link or a mount point. Replacing a link would put
@@ -213,4 +230,45 @@ fn remove_folder(path: &Path) -> io::Result<()> {
 
 fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::DataFormat;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::backup::file::{BackupInfo, BlockKind, BlockWriter, FIRST_VERSION, put_row};
+    use crate::database::keyspaces::keyspace_name;
+    use crate::database::records::CHECKPOINT_KEY;
+
+    fn backup_with_a_damaged_checkpoint() -> Vec<u8> {
+        let (mut bytes, mut rows) = (Vec::new(), Vec::new());
+        put_row(&mut rows, CHECKPOINT_KEY, b"?");
+        let info =
+            BackupInfo { created_at_ms: 1, format: DataFormat::current(), expected_bytes: 0 };
+        let mut out = BlockWriter::new(&mut bytes, FIRST_VERSION).unwrap();
+        out.block(BlockKind::Info, &info.encode()).unwrap();
+        out.block(BlockKind::File, b"events/clients-1.jsonl").unwrap();
+        out.block(BlockKind::Keyspace, keyspace_name(Space::Meta).as_bytes()).unwrap();
+        out.block(BlockKind::Rows, &rows).unwrap();
+        out.block(BlockKind::End, &[]).unwrap();
+        bytes
+    }
+
+    /// STO-13
+    #[test]
+    fn a_backup_from_which_no_broker_starts_replaces_no_data() {
+        let (bytes, folder) = (backup_with_a_damaged_checkpoint(), TempDir::new().unwrap());
+        let restore = |folder: &Path| {
+            BackupReader::open(bytes.as_slice())?.restore(folder, true, &[], &mut |_| {})
+        };
+        let existing = folder.path().join("log/existing");
+        fs::create_dir(folder.path().join("log")).unwrap();
+        fs::write(&existing, "data").unwrap();
+        let error = restore(folder.path()).unwrap_err().to_string();
+        assert!(error.contains("could not start from this backup"), "{error}");
+        assert!(existing.exists() && !folder.path().join(RESTORING).exists());
+        restore(TempDir::new().unwrap().path()).expect("an empty folder takes it for a repair");
+    }
 }

@@ -84,6 +84,14 @@ pub fn inspect(settings: KafkaSettings) -> Result<(KafkaSettings, Vec<UnmetNeed>
     Ok((settings, needs))
 }
 
+/// The unmet needs because of which Kafka would refuse records, or delete them. Changes nothing.
+/// Blocks.
+pub fn obstacles_to_storing(settings: KafkaSettings) -> Result<Vec<UnmetNeed>, StorageError> {
+    let (_, mut needs) = inspect(settings)?;
+    needs.retain(|need| need.destroys_data() || rules::FOR_WRITING.contains(&need.id()));
+    Ok(needs)
+}
+
 fn connect(mut settings: KafkaSettings) -> Result<(TopicAdmin, KafkaSettings), StorageError> {
     let health = Arc::default();
     await_broker(&settings, &health)?;

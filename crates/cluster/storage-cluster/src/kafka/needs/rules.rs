@@ -23,6 +23,9 @@ const TOPIC_CREATION: &str = "kafka-topic-creation";
 const TRANSACTIONS: &str = "kafka-transactions";
 const LOG_CLEANUP: &str = "kafka-log-cleanup";
 
+/// Kafka refuses some writes while one of these needs is unmet.
+pub(super) const FOR_WRITING: [&str; 4] = [RECORD_SIZE, PERMISSIONS, TOPIC_CREATION, TRANSACTIONS];
+
 const PREFIXED_TOPIC: &str = "--resource-pattern-type prefixed --topic";
 
 /// Takes the place of the client or group in the name of an application log.
