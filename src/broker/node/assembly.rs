@@ -16,7 +16,7 @@ use sluice_routing::{
 };
 use sluice_rules::RuleStore;
 use sluice_security::Security;
-use sluice_server::integrations::Integrations;
+use sluice_server::integrations::{Integrations, SourcePositions};
 use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
@@ -120,6 +120,7 @@ impl Node {
         let births = Births::new(&stores.history, &routing.retained, &router, security.tenants());
         let payloads = Payloads::new(Arc::clone(&schemas), births);
         let history = Arc::<History>::default();
+        let source_positions = SourcePositions::new(Arc::clone(&history.restores));
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
@@ -127,6 +128,7 @@ impl Node {
             Arc::new(erasures.clone()),
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
+            Arc::clone(&source_positions) as _,
             Arc::new(RunningTimeObserver),
             schemas,
         ];
@@ -150,6 +152,7 @@ impl Node {
             config.integrations.clone(),
             Arc::clone(&stores.tables),
             Some(Arc::clone(&payloads)),
+            source_positions,
         )?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;

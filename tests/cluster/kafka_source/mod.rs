@@ -3,6 +3,7 @@
 mod accounting;
 mod long;
 mod reshaping;
+mod restore;
 mod setup;
 
 use rdkafka::message::{Header, OwnedHeaders};

@@ -49,6 +49,9 @@ pub struct Start {
     pub(crate) since_ms: Option<u64>,
 }
 
+/// For each topic and partition, the offset of the first record that a source has not completed.
+pub type Positions = BTreeMap<String, BTreeMap<i32, i64>>;
+
 /// Accounts for the records that a source has not committed.
 #[derive(Debug, Default)]
 pub struct Lag {
@@ -57,6 +60,8 @@ pub struct Lag {
     pub deleted: u64,
     /// The deleted records that the source has moved past since the previous report.
     pub lost: u64,
+    /// Leaves out the topics that cannot be read.
+    pub positions: Positions,
     pub notices: Vec<String>,
     /// Why the records of an existing topic can be neither read nor counted.
     pub error: Option<String>,

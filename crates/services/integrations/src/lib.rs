@@ -57,7 +57,7 @@ pub use credentials::{
 };
 pub use decoded_fields::{decoded_paths, field_paths, reads_decoded};
 pub use expression::FieldPath;
-pub use feed::{Feed, FeedBatch, Lag, Start, Starts, dead_letter_content, is_source};
+pub use feed::{Feed, FeedBatch, Lag, Positions, Start, Starts, dead_letter_content, is_source};
 pub use http::without_response_body;
 pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, TopicPages};
 pub use json::parse as parse_json;

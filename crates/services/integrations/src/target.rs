@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::inbox::LocalPublisher;
 use super::outcome::{BoxFuture, FieldError, Outcome, TemporaryError};
-use super::{Feed, Inbox, Lag, Message, ReceivedMessage, Starts};
+use super::{Feed, Inbox, Lag, Message, Positions, ReceivedMessage, Starts};
 
 /// Returns whether the caller wants to stop sending.
 pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
@@ -87,6 +87,12 @@ pub trait Target: Send + Sync {
 
     /// Makes the next feed repeat the records since this time. No feed may be open.
     fn rewind_feed(&self, _since_ms: u64) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Like [`Self::rewind_feed`], to the positions of an earlier [`Lag`]. Call [`Self::set_starts`]
+    /// again afterwards.
+    fn rewind_feed_to(&self, _positions: Positions) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -17,7 +17,7 @@ use super::client::{ConnectError, OTHER_PROPERTIES, SERVERS};
 use super::commits::Commits;
 use super::ledger::{Ledger, Survey, is_missing};
 use super::offsets::{Offsets, commit, offsets_of};
-use crate::{FieldError, Lag, Start, Starts};
+use crate::{FieldError, Lag, Positions, Start, Starts};
 
 pub(super) const TOPICS: &str = "clientConfiguration.kafkaTopics";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -111,6 +111,23 @@ impl Group {
         self.commit_as_outsider(&next)
     }
 
+    /// Like [`Self::rewind`]. A topic without positions returns to its start.
+    pub(super) fn rewind_to(&self, positions: &Positions) -> Result<(), FieldError> {
+        let uncommitted = Self::open_uncommitted(self.settings.clone())?;
+        self.survey(&uncommitted)?;
+        let mut next = self.settings.ledger.lock().next();
+        let mut committed = Offsets::new();
+        for (topic, partitions) in positions {
+            committed.extend(partitions.iter().map(|(id, offset)| ((topic.clone(), *id), *offset)));
+        }
+        self.survey_as_if(Some(committed), &uncommitted)?;
+        let earlier = self.settings.ledger.lock().next();
+        for (key, offset) in earlier {
+            next.entry(key).and_modify(|next| *next = offset.min(*next));
+        }
+        self.commit_as_outsider(&next)
+    }
+
     /// Where the topics end now.
     pub(super) fn starts(&self) -> Result<Starts, FieldError> {
         let (partitions, failed) = self.partitions()?;
@@ -137,11 +154,22 @@ impl Group {
         first.map_or(Ok(()), |(name, code)| Err(error_in(TOPICS, format!("{name}: {code}"))))
     }
 
-    /// Updates the ledger. The ends are read last, so that no other offset exceeds them.
     fn survey(&self, uncommitted: &Self) -> Result<Lag, FieldError> {
+        self.survey_as_if(None, uncommitted)
+    }
+
+    /// Updates the ledger, with `committed` in place of the group's offsets if it is given. The ends
+    /// are read last, so that no other offset exceeds them.
+    fn survey_as_if(
+        &self,
+        committed: Option<Offsets>,
+        uncommitted: &Self,
+    ) -> Result<Lag, FieldError> {
         let (partitions, failed) = self.partitions()?;
         let mut survey = Survey { failed, ..Survey::default() };
-        if partitions.count() > 0 {
+        if let Some(committed) = committed {
+            survey.committed = committed;
+        } else if partitions.count() > 0 {
             let committed = self.consumer.committed_offsets(partitions.clone(), REQUEST_TIMEOUT);
             let committed = committed.and_then(|list| offsets_of(&list));
             survey.committed = committed.map_err(|error| self.explain(error))?;

@@ -151,6 +151,7 @@ impl Ledger {
         let (survey, mut lag) = (&self.previous, Lag::default());
         let mut held = BTreeMap::<&str, u64>::new();
         for (key, next) in self.next() {
+            lag.positions.entry(key.0.clone()).or_default().insert(key.1, next);
             let (Some(oldest), Some((key, end))) =
                 (survey.oldest.get(&key), survey.ends.get_key_value(&key))
             else {

@@ -18,8 +18,8 @@ use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::reshape;
 use crate::{
-    BoxFuture, Feed, FieldError, IsStopped, Lag, LocalPublisher, Message, Outcome, Published,
-    Start, Starts, Target, TargetRestrictions, TemporaryError,
+    BoxFuture, Feed, FieldError, IsStopped, Lag, LocalPublisher, Message, Outcome, Positions,
+    Published, Start, Starts, Target, TargetRestrictions, TemporaryError,
 };
 
 const MAX_TOPICS: usize = 100;
@@ -247,6 +247,10 @@ impl Target for KafkaSource {
 
     fn rewind_feed(&self, since_ms: u64) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(self.request(move |group| group.rewind(since_ms)))
+    }
+
+    fn rewind_feed_to(&self, positions: Positions) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
+        Box::pin(self.request(move |group| group.rewind_to(&positions)))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {

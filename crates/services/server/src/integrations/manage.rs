@@ -17,6 +17,7 @@ use super::dead_letters::DeadLetters;
 use super::error::{IntegrationError, invalid};
 use super::example::Example;
 use super::settings::IntegrationSettings;
+use super::source_positions::SourcePositions;
 use super::store::{Integration, Store};
 use super::supervisor::Supervisor;
 use super::targets::Targets;
@@ -46,6 +47,7 @@ impl Integrations {
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
         payloads: Option<Arc<Payloads>>,
+        positions: Arc<SourcePositions>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(
             tables,
@@ -62,6 +64,7 @@ impl Integrations {
             publisher,
             Arc::clone(&store),
             Arc::clone(&targets),
+            positions,
         ));
         let dead_letters =
             DeadLetters::new(Arc::clone(&sessions), Arc::clone(&store), Arc::clone(&targets));
@@ -322,7 +325,8 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations = Integrations::load(&node.sessions, Default::default(), tables, None);
+        let integrations =
+            Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default());
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft).await.expect("it is stored").id;

@@ -11,7 +11,8 @@
 //! The `store` holds the integrations and their dead letters. The `supervisor` runs a `worker` for
 //! each integration of this node, and follows the changes in the store. Administrators make these
 //! changes through `manage`, after `validation`, and resend messages through `dead_letters`.
-//! A `source` needs no worker, because its messages wait in the other system.
+//! A `source` needs no worker, because its messages wait in the other system. After a restore, it
+//! returns to its `source_positions`.
 //!
 //! # Tasks
 //!
@@ -32,6 +33,7 @@ mod offline;
 mod public_errors;
 mod settings;
 mod source;
+mod source_positions;
 mod status;
 mod store;
 mod supervisor;
@@ -51,6 +53,7 @@ pub use self::example::Example;
 pub use self::manage::Integrations;
 pub use self::offline::{OfflineIntegrations, PreparedIntegration};
 pub use self::public_errors::{public_error, public_reason};
+pub use self::source_positions::SourcePositions;
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
 pub use self::store::{DeadLetter, Integration};
 pub use self::supervisor::Supervisor;

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::RESTART_DELAY;
 use super::settings::IntegrationSettings;
+use super::source_positions::SourcePositions;
 use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Integration, Store};
 
@@ -23,6 +24,7 @@ pub(super) struct Source<'a> {
     pub(super) integration: &'a Integration,
     pub(super) target: &'a dyn Target,
     pub(super) store: &'a Store,
+    pub(super) positions: &'a SourcePositions,
     pub(super) status: &'a SharedStatus,
     pub(super) stop: &'a CancellationToken,
     pub(super) max_message_bytes: usize,
@@ -46,7 +48,13 @@ impl Source<'_> {
 
     async fn show_lag(&self) -> Infallible {
         if let Some(mut lags) = self.target.watch_lag() {
-            while let Some(lag) = lags.recv().await {
+            while let Some(mut lag) = lags.recv().await {
+                if let Ok(lag) = &mut lag {
+                    let (id, positions) =
+                        (&self.integration.id, std::mem::take(&mut lag.positions));
+                    // Older positions cost only repeats, and the next report tries again.
+                    drop(self.positions.save(self.store, id, positions).await);
+                }
                 let error = lag.map_or_else(Some, |lag| {
                     self.status.set_source_lag(&lag, self.integration.enabled);
                     self.status.set_notices(lag.notices);

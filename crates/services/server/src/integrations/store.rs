@@ -312,7 +312,7 @@ impl Store {
         Ok(())
     }
 
-    async fn put(&self, rows: Vec<Row>) -> Result<(), StorageError> {
+    pub(super) async fn put(&self, rows: Vec<Row>) -> Result<(), StorageError> {
         let (callback, mut pending) = pending_append();
         self.tables.put(rows, Durability::Durable, callback, 0);
         match tokio::time::timeout(STORE_TIMEOUT, pending.outcome()).await {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use sluice_integrations::is_source;
+use sluice_integrations::{Positions, is_source};
 use sluice_session::{IntegrationQueue, IntegrationSessions, ServerPublisher};
 use sluice_storage::{IntegrationProgress, Position};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
@@ -19,6 +19,7 @@ use super::error::{IntegrationError, RESTART_DELAY};
 use super::inbox::SessionInbox;
 use super::settings::IntegrationSettings;
 use super::source::Source;
+use super::source_positions::SourcePositions;
 use super::status::{IntegrationState, SharedStatus, StatusView};
 use super::store::{Integration, Store, StoredIntegration};
 use super::targets::Targets;
@@ -42,6 +43,7 @@ pub struct Supervisor {
     publisher: Arc<ServerPublisher>,
     store: Arc<Store>,
     targets: Arc<Targets>,
+    positions: Arc<SourcePositions>,
     /// The status of each integration that runs on this node.
     statuses: Mutex<HashMap<String, Arc<SharedStatus>>>,
 }
@@ -114,15 +116,16 @@ impl Supervisor {
         publisher: Arc<ServerPublisher>,
         store: Arc<Store>,
         targets: Arc<Targets>,
+        positions: Arc<SourcePositions>,
     ) -> Self {
-        Self { sessions, publisher, store, targets, statuses: Mutex::default() }
+        Self { sessions, publisher, store, targets, positions, statuses: Mutex::default() }
     }
 
     /// Runs the integrations of this node until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let weak = Arc::downgrade(&self);
         observe_integrations(move || weak.upgrade().map_or_else(Vec::new, |this| this.metrics()));
-        self.delete_orphaned_dead_letters().await;
+        self.delete_orphaned_rows().await;
         let cleanup = stop.run_until_cancelled(self.remove_abandoned_sessions());
         tokio::join!(cleanup, self.follow_changes(&stop));
     }
@@ -160,11 +163,14 @@ impl Supervisor {
         }
     }
 
-    /// Deletes the dead letters of deleted integrations. A deleted integration can still store dead
-    /// letters until its worker has stopped.
-    async fn delete_orphaned_dead_letters(&self) {
+    /// Deletes the dead letters and positions of deleted integrations. A deleted integration can
+    /// still store them until its worker has stopped.
+    async fn delete_orphaned_rows(&self) {
         if let Err(error) = self.store.delete_orphans().await {
             tracing::warn!(%error, "cannot delete dead letters; will retry at the next start");
+        }
+        if let Err(error) = self.positions.delete_orphans(&self.store).await {
+            tracing::warn!(%error, "cannot delete a source's positions; will retry at the next start");
         }
     }
 
@@ -185,7 +191,7 @@ impl Supervisor {
         for (id, unwanted) in to_stop {
             self.statuses.lock().remove(&id);
             let this = Arc::clone(self);
-            let cleanup = async move { this.delete_orphaned_dead_letters().await };
+            let cleanup = async move { this.delete_orphaned_rows().await };
             running.insert(id, unwanted.begin_stop(cleanup));
         }
         for stored in wanted {
@@ -329,13 +335,22 @@ impl Supervisor {
     ) -> Result<(), IntegrationError> {
         let (integration, store) = (&stored.integration, &*self.store);
         let target = &*self.targets.open(integration)?;
+        let positions = &*self.positions;
         target.set_starts(&integration.starts, integration.created_time);
+        if let Some(earlier) = positions.before_restore(&integration.id) {
+            target.rewind_feed_to(earlier).await.map_err(IntegrationError::Invalid)?;
+            target.set_starts(&integration.starts, integration.created_time);
+        }
+        // From here on, a restore finds a row, even if Kafka never answers.
+        positions.save(store, &integration.id, Positions::new()).await?;
         if let Some(since_ms) = integration.rewind_to_ms {
             target.rewind_feed(since_ms).await.map_err(IntegrationError::Invalid)?;
             return self.finish_rewind(stored).await;
         }
         let max_message_bytes = self.publisher.max_message_bytes();
-        Source { integration, target, store, status, stop, max_message_bytes }.run(settings).await;
+        Source { integration, target, store, positions, status, stop, max_message_bytes }
+            .run(settings)
+            .await;
         Ok(())
     }
 

@@ -27,8 +27,13 @@ fn draft(id: Option<String>, filter: &str) -> Draft {
 #[tokio::test(start_paused = true)]
 async fn subscriptions_match_the_saved_filters_even_if_storage_fails() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
+    let integrations = Integrations::load(
+        &node.sessions,
+        Default::default(),
+        node.memory.stores().tables,
+        None,
+        Arc::default(),
+    );
     let integrations = integrations.expect("the table is empty");
     let id = integrations.save(draft(None, "first")).await.expect("it is stored").id;
 
@@ -49,8 +54,13 @@ async fn subscriptions_match_the_saved_filters_even_if_storage_fails() {
 #[tokio::test(start_paused = true)]
 async fn a_starting_integration_does_not_restore_its_old_filters() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
+    let integrations = Integrations::load(
+        &node.sessions,
+        Default::default(),
+        node.memory.stores().tables,
+        None,
+        Arc::default(),
+    );
     let integrations = integrations.expect("the table is empty");
     let id = integrations.save(draft(None, "old")).await.expect("it is stored").id;
     let client_id = integration_client(&id);
@@ -73,8 +83,13 @@ async fn a_starting_integration_does_not_restore_its_old_filters() {
 #[tokio::test(start_paused = true)]
 async fn a_shorter_rewind_does_not_replace_a_pending_one() {
     let node = Node::new(1 << 20);
-    let integrations =
-        Integrations::load(&node.sessions, Default::default(), node.memory.stores().tables, None);
+    let integrations = Integrations::load(
+        &node.sessions,
+        Default::default(),
+        node.memory.stores().tables,
+        None,
+        Arc::default(),
+    );
     let integrations = integrations.expect("the table is empty");
     let id = integrations.save(draft(None, "#")).await.expect("it is stored").id;
     for (since_ms, expected) in [(2000, 2000), (3000, 2000), (1000, 1000)] {
