@@ -13,8 +13,10 @@
 //! |---|---|---|
 //! | startup health | 1 until the broker has started | answers health checks, and reports a long wait |
 //! | segments | 1 in a cluster | adjusts the segments of Kafka's topics to the history |
+//! | topic expiry | 1 in a cluster | deletes the expired messages of APPLICATION clients and groups |
 //! | service checks | 1 in a cluster | checks that Kafka and Redis meet the needs of this node |
 //! | reload | 1 | reads the configuration again after SIGHUP, or when an administrator asks |
+//! | running time | 1 | stores for how long the broker has run, and what its wall clock showed |
 //! | tenant deletion | 1 | removes the data of deleted tenants |
 //! | quota | 1 per token bucket | leases tokens of the quota for this node |
 //! | statistics | 1 if enabled | periodically logs the numbers of sessions, subscriptions and messages |
@@ -38,11 +40,13 @@ mod problems;
 mod process;
 mod reload;
 mod running;
+mod running_time;
 mod startup;
 mod storage;
 mod systemd;
 mod tenant_deletion;
 mod token_key;
+mod topic_expiry;
 
 pub use check::{check, check_services};
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};

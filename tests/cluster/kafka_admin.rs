@@ -69,6 +69,11 @@ impl KafkaAdmin {
         names.filter(|name| name.starts_with(prefix)).collect()
     }
 
+    /// The first offset of partition 0, once it can be read.
+    pub(crate) fn start(&self, topic: &str) -> Option<i64> {
+        self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).ok().map(|(start, _)| start)
+    }
+
     /// The offset at which consumers of partition 0 stop.
     pub(crate) fn end(&self, topic: &str) -> i64 {
         self.client.inner().fetch_watermarks(topic, 0, TIMEOUT).unwrap().1

@@ -16,17 +16,19 @@ use sluice_routing::{
 };
 use sluice_rules::RuleStore;
 use sluice_security::Security;
-use sluice_server::integrations::{Integrations, UnlistedLetters};
+use sluice_server::integrations::{Integrations, SourcePositions, UnlistedLetters};
 use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
     BoxFuture, Committed, Erasures, HistorySetting, LogConsumer, LogOffset, NodeId, QueueHandles,
     StorageError, Stores, TableObserver, TokenBucket,
 };
+use sluice_telemetry::running_time;
 use tokio::task::JoinHandle;
 
 use crate::broker::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::broker::limits::{rate_limits, start_quotas};
+use crate::broker::running_time::RunningTimeObserver;
 use crate::config::Config;
 use crate::error::BoxError;
 
@@ -119,6 +121,7 @@ impl Node {
         let payloads = Payloads::new(Arc::clone(&schemas), births);
         let history = Arc::<History>::default();
         let unlisted_letters = Arc::<UnlistedLetters>::default();
+        let source_positions = SourcePositions::new(Arc::clone(&history.restores));
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
@@ -127,12 +130,15 @@ impl Node {
             Arc::clone(&unlisted_letters) as _,
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
+            Arc::clone(&source_positions) as _,
+            Arc::new(RunningTimeObserver),
             schemas,
         ];
         let silences = Silences::new(Arc::new(last_observers));
         let rules = RuleStore::new(Arc::clone(&stores.tables), Arc::clone(&silences) as _);
         let incomplete_marker = IncompleteMarker::new(Arc::clone(&rules) as _);
         security.load(accounts.settings_reader(), Arc::clone(&incomplete_marker) as _)?;
+        running_time::start();
         history_setting.activate();
         let sessions = Sessions::new(session_dependencies(
             config,
@@ -149,6 +155,7 @@ impl Node {
             Arc::clone(&stores.tables),
             Some(Arc::clone(&payloads)),
             unlisted_letters,
+            source_positions,
         )?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
@@ -353,10 +360,6 @@ fn session_dependencies(
     rules: Arc<RuleStore>,
     (history, erasures): (Arc<History>, Erasures),
 ) -> Dependencies {
-    let storage = &config.storage;
-    let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
-    let max_message_ttl =
-        application_ttls.into_iter().flatten().fold(storage.device_message_ttl, Duration::max);
     Dependencies {
         config: config.session.clone(),
         delivery: Arc::new(DeliveryConfig {
@@ -385,7 +388,6 @@ fn session_dependencies(
         rules,
         limits: Arc::clone(&routing.limits),
         retained_expiry_period: config.routing.retained_expiry_period,
-        max_message_ttl,
         peers: stores.peers.clone(),
         leases: stores.leases.clone(),
         group_quota: Arc::clone(&routing.group_quota),

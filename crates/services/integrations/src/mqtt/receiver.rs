@@ -303,7 +303,7 @@ impl Receiver {
     /// that the message has crossed the bridge before.
     fn is_known(&self, new: &ReceivedMessage, was_last: bool, inbox: &dyn Inbox) -> bool {
         let Some(current) = inbox.retained(&new.topic) else { return false };
-        let expiries = new.expiry_s.zip(current.message.remaining_expiry_s(clock::expiry_ms()));
+        let expiries = new.expiry_s.zip(current.message.remaining_expiry_s(clock::wall_ms()));
         let lasts_longer = |(new, old): (u32, u32)| new > old.saturating_add(EXPIRY_TOLERANCE_S);
         if current.message.payload == new.payload {
             return !expiries.is_some_and(lasts_longer);

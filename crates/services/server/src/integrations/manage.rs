@@ -18,6 +18,7 @@ use super::dead_letters::DeadLetters;
 use super::error::{IntegrationError, invalid};
 use super::example::Example;
 use super::settings::IntegrationSettings;
+use super::source_positions::SourcePositions;
 use super::store::{Integration, Store};
 use super::supervisor::Supervisor;
 use super::targets::Targets;
@@ -49,6 +50,7 @@ impl Integrations {
         tables: Arc<dyn TableStore>,
         payloads: Option<Arc<Payloads>>,
         unlisted: Arc<UnlistedLetters>,
+        positions: Arc<SourcePositions>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(
             tables,
@@ -66,6 +68,7 @@ impl Integrations {
             publisher,
             Arc::clone(&store),
             Arc::clone(&targets),
+            positions,
         ));
         let dead_letters =
             DeadLetters::new(Arc::clone(&sessions), Arc::clone(&store), Arc::clone(&targets));
@@ -337,8 +340,14 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations =
-            Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default());
+        let integrations = Integrations::load(
+            &node.sessions,
+            Default::default(),
+            tables,
+            None,
+            Arc::default(),
+            Arc::default(),
+        );
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft).await.expect("it is stored").id;

@@ -12,7 +12,8 @@
 //! an `unlisted` place in the queue. The `supervisor` runs a `worker` for each integration of this
 //! node, and follows the changes in the store. Administrators make these changes through `manage`,
 //! after `validation`, and resend messages through `dead_letters`.
-//! A `source` needs no worker, because its messages wait in the other system.
+//! A `source` needs no worker, because its messages wait in the other system. After a restore, it
+//! returns to its `source_positions`.
 //!
 //! # Tasks
 //!
@@ -36,6 +37,7 @@ mod offline;
 mod public_errors;
 mod settings;
 mod source;
+mod source_positions;
 mod spared;
 mod status;
 mod store;
@@ -58,6 +60,7 @@ pub use self::letter::DeadLetter;
 pub use self::manage::Integrations;
 pub use self::offline::{OfflineIntegrations, PreparedIntegration};
 pub use self::public_errors::{public_error, public_reason};
+pub use self::source_positions::SourcePositions;
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
 pub use self::store::Integration;
 pub use self::supervisor::Supervisor;

@@ -14,8 +14,15 @@ use super::{Draft, Integrations};
 
 fn load(node: &Node) -> Arc<Integrations> {
     let tables = node.memory.stores().tables;
-    Integrations::load(&node.sessions, Default::default(), tables, None, Arc::default())
-        .expect("the table is empty")
+    Integrations::load(
+        &node.sessions,
+        Default::default(),
+        tables,
+        None,
+        Arc::default(),
+        Arc::default(),
+    )
+    .expect("the table is empty")
 }
 
 fn draft(id: Option<String>, filter: &str) -> Draft {
