@@ -107,10 +107,10 @@ storage:
     # under heavy traffic, but stay smaller on a small disk. A message larger than a segment gets a
     # larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
-    # [true or false, default true] Before queued messages fill the volume, the largest queues of the
-    # largest tenant drop their oldest messages (docs/limits.md). If false, all publishers are refused
-    # instead.
-    drop-when-full: "${STORAGE_EMBEDDED_DROP_WHEN_FULL:true}"
+    # [true or false, default false] Before queued messages fill the volume, Sluice refuses the messages
+    # for the largest queues of the largest tenant (docs/limits.md). If true, these queues drop their
+    # oldest messages instead, although those were acknowledged.
+    drop-when-full: "${STORAGE_EMBEDDED_DROP_WHEN_FULL:false}"
     # [ms, 10 to 600000, default 1000] Time between checkpoints, which save tables and queues. A
     # longer time means fewer writes, but slower crash recovery.
     checkpoint-interval-ms: "${STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS:1000}"

@@ -67,7 +67,7 @@ pub struct EmbeddedConfig {
     pub group_commit: Duration,
     /// Maximum size of a log segment, which is allocated in advance.
     pub segment_bytes: u64,
-    /// The largest queues drop messages before they fill the volume.
+    /// Before queues fill the volume, the largest drop their oldest messages instead of refusing new ones.
     pub drop_when_full: bool,
     /// Interval between checkpoints. A restart replays the log from the last one.
     pub checkpoint_period: Duration,

@@ -306,8 +306,8 @@ fn open_disk(
     settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
     settings.max_queue_memory_bytes = rng.between(4, 256) << 10;
-    if let Some(bytes) = scenario.max_relocated_bytes {
-        (settings.max_relocated_bytes, settings.max_garbage_bytes) = (bytes, Some(1));
+    if let Some(bytes) = scenario.max_queued_bytes {
+        (settings.max_queued_bytes, settings.max_garbage_bytes) = (Some(bytes), Some(1));
     }
     let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);
     let (embedded, stores) = opened.expect("stored data can be opened");

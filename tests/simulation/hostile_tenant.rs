@@ -3,7 +3,7 @@
 //!
 //! Each tenant has a listener. Neither has quotas. The seed decides on the limits, on the order of
 //! the hostile requests, and on whether the quiet tenant starts only when the limits are reached.
-//! While the quiet tenant has the longest queues, the hostile one fills the disk or the index.
+//! While the quiet tenant has queued messages, the hostile one fills the disk or the index.
 
 use std::assert_matches;
 use std::cell::Cell;
@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::connection::Connection;
 use crate::host::{StoppedStorage, empty_storage};
 use crate::rng::Rng;
-use crate::run::{Simulation, dropped_copies};
+use crate::run::Simulation;
 use crate::scenario::{Scenario, StorageKind};
 
 const QUIET: ListenerKind = ListenerKind::Tcp;
@@ -38,8 +38,8 @@ const TOPIC_BYTES: u64 = 10;
 /// The hostile tenant spreads its messages over this many queues.
 const HOARDERS: usize = 40;
 const HOARDED_BYTES: usize = 1000;
-/// The queues of the quiet tenant stay within half of the smallest disk's room.
-const QUEUED_BYTES: usize = 400;
+/// The queues of the quiet tenant stay within its guaranteed share of the smallest disk.
+const QUEUED_BYTES: usize = 80;
 
 pub(crate) fn scenario(is_cluster: bool, rng: &mut Rng) -> Scenario {
     static WITH_TENANTS: LazyLock<Config> = LazyLock::new(|| {
@@ -56,7 +56,7 @@ pub(crate) fn scenario(is_cluster: bool, rng: &mut Rng) -> Scenario {
     } else {
         Scenario { storage_kind: StorageKind::Disk, ..Scenario::new(rng) }
     };
-    scenario.max_relocated_bytes = Some(rng.between(150_000, 250_000));
+    scenario.max_queued_bytes = Some(rng.between(150_000, 250_000));
     scenario.shape.queues.index_bytes = 144 * rng.between(300, 400);
     scenario.shape.delay = rng.ms(0, 5);
     let config = &mut scenario.config;
@@ -195,17 +195,19 @@ impl Hostile<'_> {
     }
 }
 
-/// Fills queues until storage has dropped messages several times.
+/// Fills queues until messages for them have been refused in several rounds.
 async fn hoard(mut client: Client<'_>) {
-    let (payload, mut rounds_with_drops) = ("x".repeat(HOARDED_BYTES), 0);
+    let (payload, mut rounds_with_refusals) = ("x".repeat(HOARDED_BYTES), 0);
     for _ in 0..100 {
-        let dropped = dropped_copies();
+        let mut is_refused = false;
         for number in 0..HOARDERS {
-            assert_eq!(client.publish(0, &format!("hoard/{number}"), &payload).await, 0);
+            let code = client.publish(0, &format!("hoard/{number}"), &payload).await;
+            assert_matches!(code, 0 | QUOTA_EXCEEDED);
+            is_refused |= code == QUOTA_EXCEEDED;
         }
         sleep(Duration::from_millis(300)).await;
-        rounds_with_drops += u32::from(dropped_copies() != dropped);
-        if rounds_with_drops == 2 {
+        rounds_with_refusals += u32::from(is_refused);
+        if rounds_with_refusals == 2 {
             return;
         }
     }
@@ -250,12 +252,14 @@ async fn use_whole_share(sim: &Simulation, rng: &mut Rng, absence: impl Future<O
         assert_eq!(device.publish(0, "$delayed/9000/t", "later").await, 0, "delayed");
     }
     let payload = |number| format!("{number:QUEUED_BYTES$}");
-    let numbers = Vec::from_iter((0..rng.between(25, 30)).map(payload));
+    let mut numbers = Vec::from_iter((0..rng.between(25, 30)).map(payload));
     for number in &numbers {
         assert_eq!(device.publish(0, "t", number).await, 0);
         sleep(rng.ms(0, 50)).await;
     }
     absence.await;
+    numbers.push(payload(numbers.len() as u64));
+    assert_eq!(device.publish(0, "t", &numbers[numbers.len() - 1]).await, 0, "short of room");
 
     for (id, _) in readers {
         let mut reader = Client::resume(sim, QUIET, id, rng).await;
@@ -305,14 +309,14 @@ impl<'a> Client<'a> {
         self.request(&wire::publish(Level::V5, QOS_1 | flags, topic, 1, &[], payload)).await
     }
 
-    /// A flood is slowed, but never refused.
+    /// A flood is slowed, and refused only if its queues have no room.
     async fn flood(&mut self) {
         let ids = 1..=10;
         for id in ids.clone() {
             self.connection.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], "flood"));
         }
         for _ in ids {
-            assert_eq!(self.request(&[]).await, 0);
+            assert_matches!(self.request(&[]).await, 0 | QUOTA_EXCEEDED);
         }
     }
 

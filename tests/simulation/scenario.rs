@@ -97,8 +97,8 @@ pub(crate) struct Scenario {
     pub(crate) shape: ClusterShape,
     /// The high-water mark of each connection's outbox.
     pub(crate) high_bytes: usize,
-    /// The room for old queued messages on the disk of a single node, if it is small.
-    pub(crate) max_relocated_bytes: Option<u64>,
+    /// The room for queued messages on the disk of a single node, if it is small.
+    pub(crate) max_queued_bytes: Option<u64>,
     /// The message history is on, and reaches no limit.
     pub(crate) keeps_all_messages: bool,
     /// A rule rewrites some topics, and subscribers reject some messages.
@@ -190,7 +190,7 @@ impl Scenario {
             max_publish_pause_ms: 400,
             shape: ClusterShape::default(),
             high_bytes,
-            max_relocated_bytes: None,
+            max_queued_bytes: None,
             keeps_all_messages: false,
             has_rewrites_and_rejections: false,
             spread_after: None,

@@ -34,6 +34,7 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
     let runtime = tokio::runtime::Handle::current();
     settings.wal.workers = (runtime.metrics().num_workers() >= MANY_WORKERS).then_some(runtime);
     settings.checkpoint_every = embedded.checkpoint_period;
+    settings.drop_when_full = embedded.drop_when_full;
     settings.queue_limit = config.storage.device_queue_messages as u64;
     settings.burst_bytes = config.storage.device_burst_bytes;
     settings.queue_ttl = config.storage.device_message_ttl;
@@ -56,9 +57,6 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
         }
         settings.history_min_free_bytes =
             settings.history_min_free_bytes.max(2 * embedded.min_free_bytes);
-        if let Some(bytes) = embedded.volume_bytes.filter(|_| embedded.drop_when_full) {
-            settings.limit_queues_to_volume(bytes);
-        }
         Embedded::open(&embedded.path, settings)
     };
     let (embedded, stores) = blocking(open).await?;

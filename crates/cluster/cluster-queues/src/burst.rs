@@ -30,29 +30,6 @@ impl Limited {
     }
 }
 
-/// A [`Limited`] that borrows its name.
-#[derive(Clone, Copy)]
-pub(crate) enum LimitedRef<'a> {
-    Device(&'a str),
-    Group(&'a str),
-}
-
-impl<'a> LimitedRef<'a> {
-    pub(crate) fn name(self) -> &'a str {
-        let (Self::Device(name) | Self::Group(name)) = self;
-        name
-    }
-}
-
-impl From<LimitedRef<'_>> for Limited {
-    fn from(queue: LimitedRef<'_>) -> Self {
-        match queue {
-            LimitedRef::Device(name) => Self::Device(ClientId::new(name)),
-            LimitedRef::Group(filter) => Self::Group(filter.into()),
-        }
-    }
-}
-
 /// Rises when the reader of a queue connects, or takes messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Activity {

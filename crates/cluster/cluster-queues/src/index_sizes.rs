@@ -26,6 +26,7 @@ pub(crate) struct IndexSize {
     pub bytes: u64,
     /// The most since the last checkpoint, which the next owner needs for its replay.
     pub peak_bytes: u64,
+    /// Only release 0.3.0 reads this.
     pub longest_queue: u64,
     /// The index memory of all nodes together, including nodes that are away.
     pub cluster_bytes: u64,
@@ -89,10 +90,6 @@ impl ClusterIndex {
 
     pub(crate) fn of(&self, partition: u32) -> IndexSize {
         self.sizes[partition as usize]
-    }
-
-    pub(crate) fn longest_queue(&self) -> u64 {
-        self.sizes.iter().map(|size| size.longest_queue).max().unwrap_or(0)
     }
 
     /// The index memory of the nodes that are present.

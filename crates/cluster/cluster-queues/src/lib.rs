@@ -14,7 +14,7 @@
 //! | `settings`, `sessions`, `index_sizes` | what a node knows apart from that log |
 //! | `burst` | how a queue may exceed its limit |
 //! | `payloads`, `drops`, `trace`, `effects` | what all kinds of queues in a partition share |
-//! | `tenant_sizes` | what each tenant stores |
+//! | `usage` | what each tenant stores, and its largest backlogs |
 //! | `bundle` | the format of the downlink |
 //! | `payload_log` | reads saved messages |
 //! | `requests` | writes a node's requests, and waits for the answers |
@@ -59,12 +59,12 @@ mod sessions;
 mod settings;
 mod snapshot;
 mod split;
-mod tenant_sizes;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod tracer;
 mod transfer;
+mod usage;
 
 pub use codec::StoredMessage;
 pub use describe::describe_record;

@@ -81,7 +81,7 @@ impl Queues {
                 requests.check_questions();
                 devices.sweep(&sessions);
                 // The owners read the same rows, and report those that they cannot decode.
-                owners.sum_up_tenants().ok();
+                owners.close_queues().ok();
             }
         });
     }

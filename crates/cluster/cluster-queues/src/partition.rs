@@ -14,13 +14,13 @@ use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::DropReason;
 
 use crate::application::Applications;
-use crate::burst::{Cut, Level, Limited, LimitedRef};
+use crate::burst::{Cut, Level, Limited};
 use crate::codec::{self, StoredMessage, take};
 use crate::device::Devices;
 use crate::drops::Drops;
 use crate::effects::{Effects, Output, Size};
 use crate::group::Groups;
-use crate::payloads::{NewPayload, PayloadId, Payloads};
+use crate::payloads::{Contents, NewPayload, PayloadId, Payloads};
 use crate::record::{Content, Copies, GroupCopy, Header, OfPart, Part, Recipient, Source};
 use crate::trace::Trace;
 
@@ -34,8 +34,8 @@ pub(crate) enum Upkeep {
     Barrier,
     /// The writer counts the drops so far.
     CountDrops,
-    /// Memory is short, so queues above this size drop their oldest messages. Only release
-    /// bfd615f7 writes a limit in bytes. The limit applies once, and does not stay in the state.
+    /// Queues above this size drop their oldest messages. Only releases up to 0.3.0 write this, when
+    /// memory is short. The limit applies once, and does not stay in the state.
     Trim(Size),
     /// Neither Kafka nor Redis has these payloads. An owner that lags can also report payloads that
     /// another has freed. That does no harm, because the record that frees them precedes this one.
@@ -185,30 +185,10 @@ impl Partition {
         self.devices().longer_than(messages).chain(self.groups().longer_than(messages))
     }
 
-    /// The queues that a [`Cut`] can shorten.
-    pub(crate) fn cuttable(&self) -> impl Iterator<Item = (LimitedRef<'_>, Size)> {
-        let devices = self.devices().sizes().map(|(name, size)| (LimitedRef::Device(name), size));
-        let groups = self.groups().usage(Size::default());
-        devices.chain(groups.map(|(filter, size, _)| (LimitedRef::Group(filter), size)))
-    }
-
-    /// For each queue, the number of messages that no [`Cut`] drops, because clients have them.
-    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.devices().handed_out().chain(self.groups().handed_out())
-    }
-
-    /// The sizes of a queue's messages, in the order in which a [`Cut`] drops them.
-    pub(crate) fn droppable<'a>(
-        &'a self,
-        queue: LimitedRef<'a>,
-    ) -> Box<dyn Iterator<Item = u64> + 'a> {
-        match queue {
-            LimitedRef::Device(name) => {
-                let payloads = self.devices().droppable(name);
-                Box::new(payloads.map(|payload| self.payloads.info(payload).bytes.into()))
-            }
-            LimitedRef::Group(filter) => Box::new(self.groups().droppable(filter)),
-        }
+    /// The queues that have entries in the index.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = Contents<'_>> {
+        let Parts { devices, groups, applications } = &self.parts;
+        devices.contents().chain(groups.contents()).chain(applications.contents())
     }
 
     /// `limit` is that of one client's queue.

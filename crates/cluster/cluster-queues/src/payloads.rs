@@ -73,6 +73,16 @@ pub(crate) struct NewPayload<'a> {
     pub message: &'a MessageRef,
 }
 
+/// What one queue has in the index.
+pub(crate) struct Contents<'a> {
+    pub queue: &'a str,
+    pub messages: u64,
+    /// 0 for an APPLICATION queue, whose messages do not count towards a quota.
+    pub bytes: u64,
+    /// The oldest first.
+    pub entries: Box<dyn Iterator<Item = PayloadId> + 'a>,
+}
+
 /// The payloads in use, each with the number of its holders.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Payloads {
@@ -133,6 +143,11 @@ impl Payloads {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The number of entries in all queues.
+    pub(crate) fn copies(&self) -> u64 {
+        self.holders
     }
 
     /// An estimate of the memory for this table and for the entries that refer to it. It allows

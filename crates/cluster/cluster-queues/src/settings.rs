@@ -10,10 +10,10 @@ pub struct Settings {
     /// By how much the DEVICE queues of one partition may together exceed their limit in messages.
     pub burst_bytes: u64,
     /// The memory for the states of all partitions that this node owns while no node is away.
-    /// The longest queues drop messages, so that no node can need more.
+    /// The longest queues are closed, so that no node needs much more.
     pub index_bytes: u64,
     /// This process runs a stopped cluster alone, as for an import. Its index has no limit, because
-    /// it must neither wait for other nodes nor drop what they could hold.
+    /// it must neither wait for other nodes nor refuse what they could hold.
     pub is_command: bool,
     /// The memory for payloads on this node.
     pub payload_bytes: u64,
@@ -29,7 +29,7 @@ impl Settings {
         (self.index_bytes / 8).saturating_mul(17)
     }
 
-    /// If new messages take a node's index above this, its longest queues drop messages.
+    /// If new messages take a node's index above this, its longest queues are closed.
     pub(crate) fn max_index_bytes(&self) -> u64 {
         (self.index_bytes / 8).saturating_mul(18)
     }

@@ -138,6 +138,7 @@ pub use subscriptions::client_patterns::ClientPatterns;
 pub use subscriptions::ended::EndedSubscription;
 pub use subscriptions::index::{Recipients, SubscriptionIndex};
 pub use subscriptions::notes::{Note, rewrite_bytes};
+pub use subscriptions::queue_owners::QueueOwners;
 pub use subscriptions::row::SubscriptionRow;
 pub use subscriptions::samples::{FEW_RECIPIENTS, Sample, Samples};
 pub use subscriptions::shared_group::{Group, Policy};

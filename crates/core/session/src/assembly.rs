@@ -136,7 +136,7 @@ pub(crate) fn assemble(deps: &Dependencies) -> Components {
     let registry = Arc::new(Registry::new(TenantQuotas::new(deps, &events), deps.peers.is_none()));
     let drain = Drain::new(&registry, deps.peers.clone());
     let flow = FlowControl::new(deps);
-    let publisher = ServerPublisher::new(deps, &flow);
+    let publisher = ServerPublisher::new(deps, &flow, registry.quotas());
     let members = GroupMembers::new(deps, &registry);
     let EngineParts { engine, store, lifecycle, directory } =
         choose_engine(deps, &registry, &members, &publisher, &events, &drain);

@@ -69,9 +69,11 @@ pub struct EmbeddedSettings {
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
     /// stay (IN-8). The size of the largest integration queue is added to this limit.
     pub max_log_bytes: u64,
-    /// Size limit for the messages that were copied out of removed segments. Above it, the largest
-    /// queues drop their oldest messages. It also caps the retention of each integration.
-    pub max_relocated_bytes: u64,
+    /// Before queues fill the disk, the largest drop their oldest messages instead of being closed.
+    pub drop_when_full: bool,
+    /// The room for queued messages, for a simulation whose database takes no space on the disk.
+    /// `None`: the free space of the disk decides.
+    pub max_queued_bytes: Option<u64>,
     /// The message history gives way if less of the disk than this is free.
     pub history_min_free_bytes: u64,
     /// The size of fjall's block cache. A small cache is enough, because only consecutive reads of
@@ -105,7 +107,8 @@ impl Default for EmbeddedSettings {
             max_queue_memory_bytes: 64 << 20,
             max_unsaved_row_bytes: 256 << 20,
             max_log_bytes: 1 << 30,
-            max_relocated_bytes: u64::MAX,
+            drop_when_full: false,
+            max_queued_bytes: None,
             history_min_free_bytes: 0,
             cache_bytes: 4 << 20,
             quota_windows: Vec::new(),
@@ -126,13 +129,9 @@ impl EmbeddedSettings {
         self.max_garbage_bytes = (bytes < AMPLE_DISK_BYTES).then(|| share(48));
     }
 
-    /// Keeps queues from filling a volume of this size. Call this after [`Self::fit_disk`]. The
-    /// free space does not count, so that other files on the volume never cost a message.
-    pub fn limit_queues_to_volume(&mut self, bytes: u64) {
-        let other_bytes = self.max_log_bytes + 2 * self.wal.reserved_bytes + bytes / 8;
-        let room = bytes.saturating_sub(other_bytes);
-        // A compaction needs room for a second copy.
-        self.max_relocated_bytes = room - MAX_COMPACTION_BYTES.min(room / 2);
+    /// On such a disk, no room is reserved for rewriting the relocated messages.
+    pub(super) fn is_disk_small(&self) -> bool {
+        self.max_garbage_bytes.is_some()
     }
 
     /// Lowers the limits on buffers for a process that may use `bytes` of memory.

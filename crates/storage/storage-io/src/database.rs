@@ -83,7 +83,7 @@ pub trait Database: Send + Sync + fmt::Debug {
         visit: Visit<'_>,
     ) -> Result<(), StorageError>;
 
-    /// The current contents of all spaces. Later changes, including `delete_below`, do not affect
+    /// The current contents of all spaces. Later changes, including `delete_range`, do not affect
     /// the snapshot.
     fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError>;
 
@@ -92,15 +92,15 @@ pub trait Database: Send + Sync + fmt::Debug {
 
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// Deletes keys below `end`, but may leave some of them. A crash does not roll the deletion
-    /// back, so recovery must not depend on these keys.
-    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError>;
+    /// Deletes the keys in `from..to`, but may leave some of them. This needs no free space. A crash
+    /// does not roll the deletion back, so recovery must not depend on these keys.
+    fn delete_range(&self, space: Space, from: &[u8], to: &[u8]) -> Result<(), StorageError>;
 
     /// Approximate size on disk.
     fn bytes(&self, space: Space) -> u64;
 
     /// If recent changes take more than `max_bytes` in the journal or in memory, tries to move them
-    /// to their final files. This also frees the files that `compact` and `delete_below` have left.
+    /// to their final files. This also frees the files that `compact` and `delete_range` have left.
     fn trim_journal(&self, _max_bytes: u64) -> Result<(), StorageError> {
         Ok(())
     }

@@ -78,9 +78,9 @@ pub use peers::{PartitionStatus, Peers};
 pub use queue::{
     Appended, FindQuota, IntegrationProgress, IntegrationQueues, NearlyFull, OwnLimits,
     PacketIdRange, Page, QueueAppend, QueueAppender, QueueEntry, QueueHandles, QueueInspector,
-    QueueLifecycle, QueuePointer, QueueReader, QueueSetting, QueueState, QueueSummary,
-    QueuedMessage, RetentionLimits, SeqSet, SessionQueues, Shortage, TenantDirectory,
-    TenantStorage, burst, give_way,
+    QueueLifecycle, QueuePointer, QueueReader, QueueSetting, QueueState, QueueSummary, QueueUsage,
+    QueuedMessage, Resource, RetentionLimits, SeqSet, SessionQueues, SharedRoom, Shortage,
+    Shortages, TenantDirectory, TenantStorage, backlog_name, burst, give_way,
 };
 pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher, StoredAt};
 pub use stores::Stores;

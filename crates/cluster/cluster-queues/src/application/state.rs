@@ -14,7 +14,7 @@ use super::topics::TopicState;
 use crate::codec::StoredMessage;
 use crate::effects::{Effects, Output, Size};
 use crate::group::{GroupEntry, Groups, Holder};
-use crate::payloads::{NewPayload, PayloadId, Payloads};
+use crate::payloads::{Contents, NewPayload, PayloadId, Payloads};
 use crate::record::{GroupCopy, SessionCopy};
 use crate::trace::Key;
 
@@ -270,6 +270,15 @@ impl Applications {
 
     pub(crate) fn largest(&self) -> Size {
         self.queues().map(Queue::staged).fold(Size::default(), Size::max)
+    }
+
+    pub(crate) fn contents(&self) -> impl Iterator<Item = Contents<'_>> {
+        self.queues().filter(|queue| queue.staged().messages > 0).map(|queue| Contents {
+            queue: queue.id().name.as_str(),
+            messages: queue.staged().messages,
+            bytes: 0,
+            entries: Box::new(queue.staged_after(None).map(|entry| entry.payload)),
+        })
     }
 
     pub(crate) fn trim(&mut self, limit: Size, fx: &mut Effects<'_>) {

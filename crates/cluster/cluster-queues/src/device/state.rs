@@ -17,7 +17,7 @@ use super::protocol::{Backlogs, Change, Filling, Listed, Listing, Push, Request}
 use super::queue::Queue;
 use crate::burst::{Cut, Level, Limited};
 use crate::effects::{Effects, Output, Size};
-use crate::payloads::{NewPayload, PayloadId, PayloadInfo, Payloads};
+use crate::payloads::{Contents, NewPayload, PayloadId, PayloadInfo, Payloads};
 use crate::record::SessionCopy;
 use crate::sessions::Sessions;
 use crate::trace::{Key, Place};
@@ -211,12 +211,9 @@ impl Devices {
         self.queues.iter().map(|(name, queue)| (&**name, queue.counted_size()))
     }
 
-    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.queues.iter().map(|(name, queue)| (&**name, queue.sent_count()))
-    }
-
-    pub(crate) fn droppable(&self, name: &str) -> impl Iterator<Item = PayloadId> {
-        self.queues.get(name).into_iter().flat_map(|queue| queue.droppable())
+    pub(crate) fn contents(&self) -> impl Iterator<Item = Contents<'_>> {
+        let used = self.queues.iter().filter(|(_, queue)| queue.status().depth > 0);
+        used.map(|(name, queue)| queue.contents(name))
     }
 
     /// Visits the queues only if a largest one has shrunk.

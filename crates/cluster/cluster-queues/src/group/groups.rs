@@ -11,7 +11,7 @@ use super::protocol::{Context, Correction, Filter, Found, GroupOp, GroupReply, N
 use super::state::Group;
 use crate::burst::{Cut, Level, Limited};
 use crate::effects::{Effects, Output, Size};
-use crate::payloads::{NewPayload, PayloadId, Payloads};
+use crate::payloads::{Contents, NewPayload, PayloadId, Payloads};
 use crate::record::{GroupCopy, Limits};
 
 /// The messages of a group for which no member has room.
@@ -208,12 +208,8 @@ impl Groups {
         }
     }
 
-    pub(crate) fn handed_out(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.iter().map(|(filter, group)| (&**filter, group.handed_out()))
-    }
-
-    pub(crate) fn droppable(&self, filter: &str) -> impl Iterator<Item = u64> {
-        self.groups.get(filter).into_iter().flat_map(Group::droppable)
+    pub(crate) fn contents(&self) -> impl Iterator<Item = Contents<'_>> {
+        self.iter().map(|(filter, group)| group.contents(filter)).filter(|it| it.messages > 0)
     }
 
     /// The most that any one group could drop.

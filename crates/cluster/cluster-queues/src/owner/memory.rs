@@ -36,7 +36,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     /// Waits until the partition fits. If no node is away, waiting does not help, so the partition
-    /// is loaded and its queues give way. Cancel safe: yes.
+    /// is loaded, and its largest queues are closed. Cancel safe: yes.
     pub(super) async fn acquire(
         node: &Arc<Owners>,
         assignment: &Assignment,

@@ -15,23 +15,23 @@
 //! | `scanner` | reads the payload log |
 //! | `checkpoints` | saves the state |
 //! | `memory` | waits until the partition fits, and reports its size |
-//! | `tenants` | reports what tenants store, and shortens their queues |
-//! | `pressure` | trims the largest queues |
+//! | `census` | counts what the queues store |
+//! | `room` | reports that, and closes the largest queues when room is short |
 //! | `upkeep` | reports, sweeps, limits bursts, and counts drops |
 
 mod apply;
+mod census;
 mod checkpoints;
 mod links;
 mod memory;
 mod notices;
 mod overflows;
-mod pressure;
+mod room;
 mod saver;
 mod scanner;
 mod shared;
 mod shelf;
 mod store;
-mod tenants;
 mod upkeep;
 mod waiting;
 

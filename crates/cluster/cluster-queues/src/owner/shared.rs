@@ -8,7 +8,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{Cache, CacheMemory, LogId, Logs, Topic};
-use sluice_storage::give_way::QueueSizeLimits;
 use sluice_storage::{LogOffset, NearlyFull, StorageError};
 use sluice_telemetry::metrics;
 
@@ -40,8 +39,6 @@ pub(crate) struct Owners {
     pub(super) memory_use: Mutex<BTreeMap<u32, MemoryUse>>,
     /// By partition.
     pub(super) nearly_full: Mutex<BTreeMap<u32, NearlyFull>>,
-    /// For the queues of the tenants that exceed their quota, in bytes.
-    pub(super) quota_limits: Mutex<QueueSizeLimits>,
     /// The last claim of drops that this node has counted, by partition.
     counted: Mutex<BTreeMap<u32, LogOffset>>,
 }
@@ -54,7 +51,7 @@ impl Owners {
         groups: GroupClient,
         topics: Arc<dyn Topics>,
     ) -> Self {
-        let (next_bundle, memory_use, nearly_full, quota_limits, counted) = Default::default();
+        let (next_bundle, memory_use, nearly_full, counted) = Default::default();
         Self {
             requests,
             settings,
@@ -64,7 +61,6 @@ impl Owners {
             next_bundle,
             memory_use,
             nearly_full,
-            quota_limits,
             counted,
         }
     }
@@ -102,7 +98,6 @@ pub(super) struct MemoryUse {
     pub reserved_bytes: u64,
     pub index_bytes: u64,
     pub unsaved_bytes: u64,
-    pub longest_queue: u64,
 }
 
 /// What the last calls have shown about the cache.

@@ -11,9 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use super::memory::SizeReporter;
 use super::notices;
-use super::pressure::Pressure;
+use super::room::UsageReporter;
 use super::shared::{Applied, Core, MemoryUse, Owner, TICK};
-use super::tenants::{self, TenantUpkeep};
 use crate::application::Forwarder;
 use crate::effects::Size;
 use crate::group::Sweep;
@@ -31,10 +30,10 @@ pub(super) async fn tick(
     assignment: &Assignment,
     forwarder: &Forwarder,
 ) -> Result<Infallible, StorageError> {
-    let (mut pressure, mut reporter) = (Pressure::default(), SizeReporter::default());
+    let (mut usage, mut reporter) = (UsageReporter::default(), SizeReporter::default());
     let (mut largest, mut budget) = (Size::default(), usize::MAX);
-    let (mut tenant_upkeep, storage) = (TenantUpkeep::default(), owner.node.requests.tenants());
     loop {
+        let index = owner.node.cluster_index()?;
         let (applied, stored_bytes) = owner.core.change(|core| {
             core.links.find_ended(core.state.writers());
             notices::announce(core);
@@ -44,15 +43,14 @@ pub(super) async fn tick(
             if budget >= core.state.devices().len() {
                 (largest, budget) = (core.state.largest(), 0);
                 report_nearly_full(owner, &core.state, largest);
-                let reports =
-                    storage.has_tenants() && !core.is_replaying && !owner.node.settings.is_command;
-                tenant_upkeep.set_sizes(reports.then(|| tenants::measure(storage, &core.state)));
+                if !core.is_replaying && !owner.node.settings.is_command {
+                    usage.count(&owner.node, &index, &core.state);
+                }
             }
             let used = MemoryUse {
                 reserved_bytes: 0,
                 index_bytes: core.state.payloads().index_bytes(),
                 unsaved_bytes: core.store.unsaved_bytes(),
-                longest_queue: largest.messages,
             };
             core.peak_index_bytes = core.peak_index_bytes.max(used.index_bytes);
             owner.node.report_memory(owner.log.partition, used);
@@ -63,10 +61,8 @@ pub(super) async fn tick(
             largest_queue_bytes: largest.bytes,
             ..lag(applied)
         });
-        let index = owner.node.cluster_index()?;
         reporter.tick(owner, &index, largest.messages);
-        tenant_upkeep.tick(owner, &index)?;
-        pressure.tick(owner, &index, largest)?;
+        usage.tick(owner, &index)?;
         sleep(TICK).await;
     }
 }

@@ -61,6 +61,18 @@ impl Fleet {
         depths
     }
 
+    /// Publishes to the first client until its queue is closed, and returns how often.
+    async fn fill_first(&mut self) -> u64 {
+        self.cluster.fill(&self.nodes[0], &[self.clients[0].as_str()]).await
+    }
+
+    /// All nodes must agree.
+    fn closed(&self) -> Vec<bool> {
+        let on = |node: &Node| Vec::from_iter(self.clients.iter().map(|it| node.is_closed(it)));
+        assert!(self.nodes.iter().all(|node| on(node) == on(&self.nodes[0])));
+        on(&self.nodes[0])
+    }
+
     fn waiting(&self) -> usize {
         let queues = &self.nodes[0].queues;
         (0..PARTITIONS).filter(|partition| queues.is_waiting_for_memory(*partition)).count()
@@ -109,9 +121,12 @@ async fn the_survivors_of_a_failure_hold_as_much_as_the_whole_cluster() {
 #[tokio::test(start_paused = true)]
 async fn a_flood_leaves_room_for_half_of_the_nodes_to_fail() {
     let mut fleet = Fleet::new(2, PER_NODE, 20).await;
-    fleet.publish([300, 0, 0, 0, 0, 0]).await;
+    let accepted = fleet.fill_first().await;
+    pass(30).await;
     let before = fleet.depths().await;
-    assert!((40..=60).contains(&before[0]) && before[1..] == [20; 5], "{before:?}");
+    assert!((20..=40).contains(&accepted), "{accepted}");
+    assert_eq!(before, [20 + accepted, 20, 20, 20, 20, 20]);
+    assert_eq!(fleet.closed(), [true, false, false, false, false, false]);
     fleet.nodes.pop();
     pass(30).await;
     assert_eq!(fleet.depths().await, before);
@@ -120,22 +135,23 @@ async fn a_flood_leaves_room_for_half_of_the_nodes_to_fail() {
 /// The new messages would fit into the whole cluster, but not into its last node.
 #[tokio::test(start_paused = true)]
 async fn the_last_node_does_not_run_out_of_memory() {
-    let mut fleet = Fleet::new(6, PER_NODE, 20).await;
+    let mut fleet = Fleet::new(6, PER_NODE, 30).await;
     fleet.nodes.truncate(1);
     pass(30).await;
-    fleet.publish([75, 75, 0, 0, 0, 0]).await;
-    let depths = fleet.depths().await;
-    assert!((150..=225).contains(&depths.iter().sum::<u64>()), "{depths:?}");
-    assert_eq!(depths[2..], [20; 4]);
+    let accepted = fleet.fill_first().await;
+    pass(30).await;
+    assert!((30..=45).contains(&accepted), "{accepted}");
+    assert_eq!(fleet.depths().await, [30 + accepted, 30, 30, 30, 30, 30]);
+    assert_eq!(fleet.closed(), [true, false, false, false, false, false]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_has_shrunk_for_good_gets_a_lower_limit() {
-    for (away_s, keeps_all) in [(30, true), (700, false)] {
+    for (away_s, is_closed) in [(30, false), (700, true)] {
         let mut fleet = Fleet::new(3, PER_NODE, 5).await;
         fleet.nodes.truncate(1);
         pass(away_s).await;
-        fleet.publish([85, 0, 0, 0, 0, 0]).await;
-        assert_eq!(fleet.depths().await[0] == 90, keeps_all);
+        fleet.publish([75, 0, 0, 0, 0, 0]).await;
+        assert_eq!((fleet.depths().await[0], fleet.closed()[0]), (80, is_closed));
     }
 }

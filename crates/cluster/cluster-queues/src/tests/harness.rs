@@ -121,6 +121,11 @@ impl Node {
         Some(self.handles.inspect.summary(&device_queue(client), FIRST).await.ok()?.messages)
     }
 
+    /// Whether this node refuses messages for the client, even while that is connected.
+    pub(super) fn is_closed(&self, client: &str) -> bool {
+        self.queues.tenants().closed_for(client, Some(true)).is_some()
+    }
+
     /// Reads and acknowledges the whole queue.
     pub(super) async fn drain(&self, client: &str) -> Vec<String> {
         self.open(client).await;
@@ -216,6 +221,23 @@ impl Cluster {
     pub(super) async fn publish(&mut self, node: &Node, clients: &[&str], text: &str) {
         let log = node.control.layout().queue_log(&device_queue(clients[0]));
         self.append(node, log, text, clients.iter().map(|id| device(id, FIRST)).collect()).await;
+    }
+
+    /// Publishes slowly to the clients in turn, as a node would admit it, until all their queues are
+    /// closed. Returns the number of messages.
+    pub(super) async fn fill(&mut self, node: &Node, clients: &[&str]) -> u64 {
+        let mut count = 0;
+        while clients.iter().any(|client| !node.is_closed(client)) {
+            for client in clients {
+                if !node.is_closed(client) {
+                    self.publish(node, &[*client], "x").await;
+                    count += 1;
+                    pass(2).await;
+                }
+            }
+            assert!(count < 1000, "the queues are never closed");
+        }
+        count
     }
 
     pub(super) async fn append(&mut self, node: &Node, log: LogId, text: &str, to: Vec<Recipient>) {

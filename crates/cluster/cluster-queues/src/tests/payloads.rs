@@ -202,10 +202,10 @@ async fn the_cache_follows_its_memory_limit() {
     assert!(cluster.owner(&[]).await.drain("c").await == texts);
 }
 
+/// INV-2. These messages were in the log before anybody could refuse them.
 #[tokio::test(start_paused = true)]
-async fn only_the_longest_queue_gives_way_in_a_full_index() {
+async fn a_full_index_costs_no_message() {
     let mut cluster = Cluster::new(1);
     cluster.settings.index_bytes = 22_000;
-    let kept = flood(&mut cluster, 0).await;
-    assert!((30..60).contains(&kept), "{kept}");
+    assert_eq!(flood(&mut cluster, 0).await, 100);
 }

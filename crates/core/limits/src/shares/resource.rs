@@ -11,6 +11,8 @@ pub enum Sharing {
         /// A device can lose its part by reconnecting, so freed room is kept for its return.
         ends_with_connection: bool,
     },
+    /// Its largest backlogs cannot grow (docs/decisions/054).
+    Backlogs,
     /// Its data is removed first.
     Eviction,
     /// It waits while the others take their turns.
@@ -77,7 +79,8 @@ impl SharedResource {
             Self::RetainedMessages => of_messages("mqtt.retain-msg.max-count"),
             Self::RetainedBytes => of_messages("mqtt.retain-msg.max-bytes"),
             Self::DelayedBytes => of_messages("mqtt.delayed-publish.max-bytes"),
-            Self::Disk | Self::QueueIndex | Self::History | Self::AuditLog => Sharing::Eviction,
+            Self::Disk | Self::QueueIndex => Sharing::Backlogs,
+            Self::History | Self::AuditLog => Sharing::Eviction,
             Self::RoutingTime | Self::Logins => Sharing::Turns,
             Self::Connections | Self::Throughput => Sharing::QuotaOnly,
         }

@@ -8,11 +8,13 @@
 //! * `shares`: the settings of shared groups.
 //! * `index`: finds the subscriptions and groups that match a topic.
 //! * `table`: keeps the index in step with the log.
+//! * `queue_owners`: finds the queues that a message could enlarge.
 
 pub(crate) mod client_patterns;
 pub(crate) mod ended;
 pub(crate) mod index;
 pub(crate) mod notes;
+pub(crate) mod queue_owners;
 pub(crate) mod row;
 pub(crate) mod samples;
 pub(crate) mod shared_group;

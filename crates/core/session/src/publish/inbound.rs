@@ -115,7 +115,9 @@ impl Publishing {
         // too long for the log thread.
         let quota = Arc::clone(&self.limits.throughput);
         if quota.enabled().is_none() {
-            let source = self.append_source.get_or_init(|| Arc::new(UnlessQuota { source, quota }));
+            let storage = Arc::clone(&self.quotas.storage);
+            let source =
+                self.append_source.get_or_init(|| Arc::new(UnlessQuota { source, quota, storage }));
             self.log.set_source(Arc::downgrade(source));
         }
     }
@@ -372,6 +374,9 @@ impl Inbound {
         }
         if let Err(text) = check_message(topic, &publish.properties) {
             return self.reject(topic, publish, Refusal::Disallowed(text));
+        }
+        if !self.shared.quotas.has_room_for(&self.publisher.client_id, topic, publish.qos) {
+            return self.reject(topic, publish, Refusal::NoRoom);
         }
         if delay.is_none() && self.shared.flow.waiting_wills().contains(topic) {
             return Ok(self.postpone(publish, exchange, PublishResult::WaitForWills(topic.into())));

@@ -20,6 +20,8 @@ pub(super) enum Refusal {
     TooLarge,
     RetainedLimit,
     DelayedLimit,
+    /// The message would enlarge a closed queue.
+    NoRoom,
 }
 
 impl Refusal {
@@ -29,7 +31,9 @@ impl Refusal {
             Self::NoAnswer => ReasonCode::UnspecifiedError,
             Self::InvalidTopic | Self::FailedRewrite => ReasonCode::TopicNameInvalid,
             Self::Disallowed(text) => text.as_decode_error().reason,
-            Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit => ReasonCode::QuotaExceeded,
+            Self::TooLarge | Self::RetainedLimit | Self::DelayedLimit | Self::NoRoom => {
+                ReasonCode::QuotaExceeded
+            }
         }
     }
 
@@ -40,7 +44,7 @@ impl Refusal {
                 DropReason::DeliveryFailed
             }
             Self::TooLarge => DropReason::PacketTooLarge,
-            Self::RetainedLimit | Self::DelayedLimit => DropReason::QuotaExceeded,
+            Self::RetainedLimit | Self::DelayedLimit | Self::NoRoom => DropReason::QuotaExceeded,
         }
     }
 
@@ -59,7 +63,8 @@ impl Refusal {
             | Self::FailedRewrite
             | Self::TooLarge
             | Self::RetainedLimit
-            | Self::DelayedLimit => false,
+            | Self::DelayedLimit
+            | Self::NoRoom => false,
         }
     }
 
@@ -85,6 +90,9 @@ impl Refusal {
             }
             Self::DelayedLimit => {
                 "quota or mqtt.delayed-publish limit reached; MQTT 3.x has no reason code for this"
+            }
+            Self::NoRoom => {
+                "a subscriber's queue has no room; MQTT 3.x has no reason code for this"
             }
         };
         DecodeError::protocol(text).with_reason(self.code())

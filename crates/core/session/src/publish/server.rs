@@ -36,6 +36,7 @@ use super::rules::Destination;
 use super::sparkplug::admit_certificate;
 use crate::config::Config;
 use crate::dependencies::Dependencies;
+use crate::state::quotas::checks::TenantQuotas;
 
 /// The client ID under which administrators publish messages.
 pub(crate) const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
@@ -68,6 +69,8 @@ pub enum PublishError {
     DelayedLimit,
     #[error("the throughput quota is reached")]
     QuotaExceeded,
+    #[error("a subscriber's queue has no room for the message")]
+    NoRoom,
     #[error("storage did not confirm the message; it may or may not be delivered")]
     NotConfirmed,
 }
@@ -169,12 +172,17 @@ pub struct ServerPublisher {
     limits: Arc<RateLimits>,
     rules: Arc<RuleStore>,
     tenants: Arc<Tenants>,
+    quotas: Arc<TenantQuotas>,
     delayed: Arc<DelayedMessages>,
     journal: Journal,
 }
 
 impl ServerPublisher {
-    pub(crate) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
+    pub(crate) fn new(
+        dependencies: &Dependencies,
+        flow: &Arc<FlowControl>,
+        quotas: &Arc<TenantQuotas>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             config: dependencies.config.clone(),
             flow: Arc::clone(flow),
@@ -187,6 +195,7 @@ impl ServerPublisher {
             limits: Arc::clone(&dependencies.limits),
             rules: Arc::clone(&dependencies.rules),
             tenants: Arc::clone(dependencies.security.tenants()),
+            quotas: Arc::clone(quotas),
             delayed: Arc::clone(&dependencies.delayed),
             journal: dependencies.journal.clone(),
         })
@@ -214,6 +223,14 @@ impl ServerPublisher {
             let _turn = self.wait_for_turn(&admission).await;
             let _publishing = self.rules.publishing();
             let (destination, properties) = self.apply_rules(&publisher.client_id, &message)?;
+            if !self.quotas.has_room_for(&publisher.client_id, destination.topic(), message.qos) {
+                self.count_refused(
+                    &publisher.client_id,
+                    destination.topic(),
+                    DropReason::QuotaExceeded,
+                );
+                return Err(PublishError::NoRoom);
+            }
             let mut round = Round::new(&Arc::new(publisher), admission);
             self.admit(&mut round, &destination, &view_of(&message, &destination, &properties))?;
             (destination, self.submit(round))
@@ -370,6 +387,13 @@ impl ServerPublisher {
             return reject(DropReason::RateLimits, &text);
         }
         let reason = DropReason::QuotaExceeded;
+        if !self.quotas.has_room_for(&round.publisher.client_id, view.topic, view.qos) {
+            // The source keeps the message until there is room, unless nobody would send it again.
+            return match round.is_retried || view.qos.is_acknowledged() {
+                true => Err(PublishError::NoRoom),
+                false => reject(reason, &PublishError::NoRoom),
+            };
+        }
         match (self.admit(round, &destination, &view), at_limit) {
             (Err(PublishError::RetainedLimit), AtLimit::KeepMessage) => {
                 self.admit(round, &destination, &MessageView { retain: false, ..view })?;
@@ -516,11 +540,14 @@ impl ServerPublisher {
         }
         metrics::LIMITED_BY_QUOTA.inc();
         if !is_retried {
-            let (reason, client) = (DropReason::RateLimits, publisher.as_str());
-            self.journal.note_refusal(client, view.topic, reason);
-            record_dropped(reason, Direction::Inbound, client, view.topic, 1);
+            self.count_refused(publisher, view.topic, DropReason::RateLimits);
         }
         Err(PublishError::QuotaExceeded)
+    }
+
+    fn count_refused(&self, publisher: &ClientId, topic: &str, reason: DropReason) {
+        self.journal.note_refusal(publisher.as_str(), topic, reason);
+        record_dropped(reason, Direction::Inbound, publisher.as_str(), topic, 1);
     }
 
     /// Appends a batch and, if `may_retain` is set, the rows of its retained messages. To learn

@@ -8,7 +8,7 @@ use sluice_delivery::HandleId;
 use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{Delivery, TopicFilter};
 use sluice_routing::{RetainedReplay, Subscriptions};
-use sluice_storage::{BoxFuture, MessageRef, PublishLog, QueueKey};
+use sluice_storage::{BoxFuture, MessageRef, PublishLog, QueueKey, TenantStorage};
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::time::Instant;
 
@@ -41,16 +41,22 @@ pub(super) struct QueueTarget {
     subscriptions: Arc<Subscriptions>,
     refill_limit: u64,
     flow: Arc<FlowControl>,
+    storage: Arc<TenantStorage>,
 }
 
 impl QueueTarget {
-    pub(super) fn new(dependencies: &Dependencies, flow: &Arc<FlowControl>) -> Arc<Self> {
+    pub(super) fn new(
+        dependencies: &Dependencies,
+        flow: &Arc<FlowControl>,
+        storage: &Arc<TenantStorage>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store: replay_store(dependencies),
             log: Arc::clone(&dependencies.log),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             refill_limit: dependencies.refill_limit,
             flow: Arc::clone(flow),
+            storage: Arc::clone(storage),
         })
     }
 }
@@ -132,7 +138,8 @@ impl QueueFiller {
             // Prefer to wait until at most half of `limit` is used, so that many messages fit at
             // once. The queue of a busy client may never get that short, so accept any free space
             // once the poll interval has reached `MAX_POLL_INTERVAL`.
-            if depth <= limit / 2 || (depth < limit && pause >= MAX_POLL_INTERVAL) {
+            let is_short = depth <= limit / 2 || (depth < limit && pause >= MAX_POLL_INTERVAL);
+            if is_short && self.shared.storage.closed_for(queue.name(), Some(true)).is_none() {
                 self.free_copies = (limit - depth) as usize;
                 self.free_bytes = MAX_IN_FLIGHT_BYTES;
                 return;

@@ -59,7 +59,7 @@ impl Replayer {
             system_topics: Arc::clone(&dependencies.system_topics),
             subscriptions: Arc::clone(&dependencies.subscriptions),
             router: dependencies.router.clone(),
-            target: QueueTarget::new(dependencies, flow),
+            target: QueueTarget::new(dependencies, flow, &quotas.storage),
             limits: Arc::clone(&dependencies.limits),
             quotas: Arc::clone(quotas),
         })

@@ -139,7 +139,8 @@ async fn publish(
             PublishError::InvalidTopic | PublishError::Disallowed(_) => StatusCode::BAD_REQUEST,
             PublishError::RetainedLimit
             | PublishError::DelayedLimit
-            | PublishError::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+            | PublishError::QuotaExceeded
+            | PublishError::NoRoom => StatusCode::TOO_MANY_REQUESTS,
             PublishError::NotConfirmed => {
                 administrator.audit(AuditKind::Publish, "message possibly published", &topic);
                 StatusCode::SERVICE_UNAVAILABLE

@@ -69,7 +69,7 @@ pub(super) struct TenantQuotas {
     /// Connects, and filters in SUBSCRIBE and UNSUBSCRIBE, on each node.
     #[schema(minimum = 1)]
     requests_per_second: Option<u64>,
-    /// The messages in all queues. Above this size, the largest queues drop their oldest messages.
+    /// The messages in all queues. Above this size, messages for the largest queues are refused.
     #[schema(minimum = 1)]
     stored_bytes: Option<u64>,
 }

@@ -7,7 +7,7 @@ export const DROP_REASONS = {
   'No subscribers': 'No subscription matched the topic. If somebody should have received the message, compare the topic with the filters of the subscriptions.',
   'Rate limits': 'A client exceeded a rate limit. Reduce its message rate, or raise `mqtt.rate-limits`.',
   'Packet too large': 'The message is larger than the subscriber accepts. Send smaller messages, or raise the Maximum Packet Size of the client. If a bridge received the message, raise TCP_NETTY_MAX_PAYLOAD_SIZE.',
-  'Quota exceeded': 'The limit for retained messages is reached, or a client sent too much before its connection was accepted. Delete retained messages that nobody needs, or raise `mqtt.retain-msg`.',
+  'Quota exceeded': 'A queue has no room, the limit for retained messages is reached, or a client sent too much before its connection was accepted. A problem names such a queue. Otherwise, delete retained messages that nobody needs, or raise `mqtt.retain-msg`.',
   'Inflight window exceeded': 'The subscriber acknowledges messages too slowly, and too many waited in memory. Use a persistent session, so that they wait in its queue, and check the client.',
   'Channel not writable': 'The subscriber reads too slowly, so it misses messages. Check its network and its CPU. Messages that must arrive need QoS 1 and a persistent session.',
   'Queue limit exceeded': 'The queue of an offline or slow client is full and loses its oldest messages. Reconnect the client, end its session if it never returns, or raise `mqtt.persistent-session.device.persisted-messages.limit`.',

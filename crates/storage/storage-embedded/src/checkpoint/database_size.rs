@@ -35,18 +35,20 @@ fn spaces() -> impl Iterator<Item = Space> {
 
 impl DatabaseSize {
     /// Frees the space of old data, and tells the log how much room the next compaction may need.
-    /// `relocated_bytes` is an upper bound for the relocated messages that are still needed.
+    /// `relocated_bytes` is an upper bound for the relocated messages that are still needed, and
+    /// `has_deletions` says that a sweep has deleted others. Returns whether those are compacted.
     pub(super) fn shrink(
         &mut self,
         database: &dyn Database,
         wal: &Wal,
         settings: &EmbeddedSettings,
         relocated_bytes: Option<u64>,
-    ) -> Result<(), StorageError> {
+        has_deletions: bool,
+    ) -> Result<bool, StorageError> {
         let reserve = wal.reserve();
         let max_journal_bytes = if reserve.is_reached() { 0 } else { settings.max_journal_bytes };
         database.trim_journal(max_journal_bytes)?;
-        let mut largest = 0;
+        let (mut largest, mut has_compacted) = (0, false);
         for space in spaces() {
             let mut bytes = database.bytes(space);
             // Deleted messages add nothing to the size, so only a sweep can tell how much is left.
@@ -62,20 +64,25 @@ impl DatabaseSize {
             let may_free_disk = reserve.is_reached()
                 && bytes != compacted.bytes
                 && compacted.at.is_none_or(|at| at.elapsed() >= FULL_DISK_INTERVAL);
-            // Near their limit, the relocated messages have no room to double.
-            let limit = settings.max_relocated_bytes;
-            let is_crowded = bytes != compacted.bytes
-                && swept.is_some_and(|live| bytes > limit.max(live + limit / 4));
-            let is_due = has_doubled || is_crowded || may_free_disk;
+            // On a small disk, no room is reserved for rewriting the relocated messages. A sweep has
+            // just found that room, so use it before the log can take it.
+            let is_reserved = space != Space::Relocated || !settings.is_disk_small();
+            let is_due = match is_reserved {
+                true => has_doubled || may_free_disk,
+                false => has_deletions && swept.is_some(),
+            };
             if is_due && max_live_bytes <= MAX_COMPACTION_BYTES && reserve.has_free(max_live_bytes)
             {
                 database.compact(space)?;
                 bytes = database.bytes(space);
                 *compacted = CompactedSize { bytes, live_bytes: bytes, at: Some(Instant::now()) };
+                has_compacted |= space == Space::Relocated;
             }
-            largest = largest.max(bytes);
+            if is_reserved {
+                largest = largest.max(bytes);
+            }
         }
         reserve.set_compaction_bytes(largest.min(MAX_COMPACTION_BYTES));
-        Ok(())
+        Ok(has_compacted)
     }
 }

@@ -14,15 +14,15 @@
 //! | `pointers` | finds the messages in the log that queues need |
 //! | `retention`, `unused_segments` | free the segments of the log |
 //! | `log_hold` | keeps the segments that a backup needs |
-//! | `disk_pressure`, `tenant_usage` | shorten queues that exceed the volume or a quota |
+//! | `census`, `room` | count what the queues store, and how much room is left for them |
 //! | `database_size` | compacts the database |
 
+mod census;
 mod database_size;
-mod disk_pressure;
 pub(crate) mod log_hold;
 mod pointers;
 mod retention;
-mod tenant_usage;
+mod room;
 pub(crate) mod trigger;
 mod unused_segments;
 
@@ -38,9 +38,11 @@ use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
+use self::census::Census;
 use self::database_size::DatabaseSize;
 use self::pointers::Pointers;
 use self::retention::{Retention, RetentionProgress};
+use self::room::Room;
 use self::trigger::CheckpointTrigger;
 use crate::chunks::cold_read::{PageRequest, entries};
 use crate::chunks::{Chunk, PageSources};
@@ -113,8 +115,7 @@ pub(crate) struct CheckpointProgress {
     database_size: DatabaseSize,
     /// When the last scan of the APPLICATION queues for expired entries ended.
     scanned: Instant,
-    /// When the queues of tenants are counted next.
-    count_due: Instant,
+    room: Room,
     /// Set while a checkpoint runs. It stays set if the checkpoint panics.
     is_unfinished: bool,
 }
@@ -131,7 +132,7 @@ impl CheckpointProgress {
             retention: RetentionProgress::new(replay_from, relocated_bytes),
             database_size: DatabaseSize::default(),
             scanned: now,
-            count_due: now,
+            room: Room::default(),
             is_unfinished: false,
         }
     }
@@ -252,7 +253,6 @@ impl Checkpointer {
         self.write_rows()?;
         self.queues.check_bursts(expiry_ms());
         self.remove_expired_from_full_queues()?;
-        self.apply_tenant_quotas(&mut progress.count_due);
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
             && self.remove_expired_from_application_queues()?
         {
@@ -270,7 +270,9 @@ impl Checkpointer {
             || previous.clean != clean;
         let routing_rows = self.tables.start_flush(ROUTING_TABLES.into_iter());
         // The database frees files only after a write, so write the record even if it is unchanged.
-        let needs_space = self.wal.reserve().is_reached() || self.wal.reserve().is_freeing();
+        let needs_space = self.wal.reserve().is_reached()
+            || self.wal.reserve().is_freeing()
+            || progress.room.awaits_freed_files();
         if has_changed || needs_space || !routing_rows.is_empty() {
             let state = state.to_vec();
             let record = Checkpoint { log, applied, committed, state, clean };
@@ -303,8 +305,25 @@ impl Checkpointer {
         }
         self.retention().remove_segments(&mut progress.retention, must_sync)?;
         self.saver.maintain(&self.tables, applied)?;
-        let relocated_bytes = progress.retention.relocated_bytes();
-        progress.database_size.shrink(&*self.database, &self.wal, self.settings(), relocated_bytes)
+        self.manage_space(progress)
+    }
+
+    /// Compacts the database, and reports the room that is left for queues.
+    fn manage_space(&self, progress: &mut CheckpointProgress) -> Result<(), StorageError> {
+        let CheckpointProgress { retention, database_size, room, .. } = progress;
+        let (database, settings) = (&*self.database, self.settings());
+        let (swept, has_deletions) = (retention.relocated_bytes(), retention.has_deletions());
+        let has_compacted =
+            database_size.shrink(database, &self.wal, settings, swept, has_deletions)?;
+        if has_compacted {
+            retention.note_compaction();
+        }
+        let census = Census { wal: &self.wal, database, queues: &self.queues };
+        if room.update(&census, settings, has_compacted) {
+            retention.request_sweep();
+            self.checkpoint_trigger.request_soon();
+        }
+        Ok(())
     }
 
     /// Writes the changed rows of all tables except [`ROUTING_TABLES`].

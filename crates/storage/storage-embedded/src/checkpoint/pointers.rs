@@ -120,18 +120,6 @@ impl Pointers<'_> {
         range: &Range<LogOffset>,
         mut visit: impl FnMut((LogOffset, u32)),
     ) -> Result<(), StorageError> {
-        self.visit_pointers(range, |_, _, _, pointer| visit(pointer))?;
-        self.links.pinned(range).into_iter().for_each(visit);
-        Ok(())
-    }
-
-    /// Visits the stored entries that point into this part of the log. Each comes with the key and
-    /// the number of its queue, and with its sequence number.
-    pub(super) fn visit_pointers(
-        &self,
-        range: &Range<LogOffset>,
-        mut visit: impl FnMut(&QueueKey, u64, u64, (LogOffset, u32)),
-    ) -> Result<(), StorageError> {
         let mut queues = Vec::new();
         _ = self.visit_candidates(range, |key, queue, chunks| {
             let (floor, has_gaps) = (queue.stored_floor(), queue.has_gaps());
@@ -148,7 +136,7 @@ impl Pointers<'_> {
                     && range.contains(&offset)
                     && stored.as_ref().map_or(seq >= floor, |stored| stored.unacked.contains(seq))
                 {
-                    visit(&key, number, seq, (offset, index));
+                    visit((offset, index));
                 }
                 Ok(true)
             })?;
@@ -156,6 +144,7 @@ impl Pointers<'_> {
         // Only report the damaged chunks. A queue counts their entries as dropped when it tries to
         // read them.
         damage.iter().for_each(|description| self.damage.report(description));
+        self.links.pinned(range).into_iter().for_each(visit);
         Ok(())
     }
 }

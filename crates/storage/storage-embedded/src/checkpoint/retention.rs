@@ -6,18 +6,19 @@
 //! copies that are no longer needed. Messages that have not been dispatched yet are never removed
 //! (IN-8), nor are segments that a running backup or the message history needs.
 //!
+//! Deleting a copy makes the database rewrite the others, which needs as much room again. Without that
+//! room, a sweep only removes the database's files that contain no needed copy.
+//!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use ahash::AHashMap;
 use sluice_storage::{LogOffset, MessageRef, QueueKey, StorageError};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use tokio::time::Instant;
 
-use super::disk_pressure::{QueueSizes, needs_sizes};
 use super::log_hold::LogHold;
 use super::pointers::Pointers;
 use super::trigger::CheckpointTrigger;
@@ -31,7 +32,7 @@ use crate::database::relocated::{
 use crate::history::recorder::Recorder;
 use crate::links::Links;
 use crate::queues::Queues;
-use crate::settings::{EmbeddedSettings, MAX_COMPACTION_BYTES};
+use crate::settings::EmbeddedSettings;
 use crate::wal::{SegmentInfo, Wal};
 
 /// The number of bytes that one checkpoint may relocate from a segment. It may relocate more if the
@@ -46,8 +47,10 @@ const EXCESS_DIVISOR: u64 = 16;
 const MIN_SWEEP_GROWTH_BYTES: u64 = 64 << 20;
 /// How many bytes of relocated messages one checkpoint sweeps.
 const SWEEP_STEP_BYTES: usize = 4 << 20;
-/// The same near the limit, where a sweep must be quicker than relocation.
+/// The same while room is short, where a sweep must be quicker than relocation.
 const URGENT_SWEEP_STEP_BYTES: usize = 64 << 20;
+/// A shorter run of unneeded messages rarely covers a whole file of the database.
+const MIN_DELETED_RUN_BYTES: u64 = 256 << 10;
 
 /// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
@@ -92,19 +95,16 @@ struct RelocatedSweep {
     oldest_queue: Option<QueueKey>,
     /// The queues that the next search for that queue may visit. It waits until that is enough.
     search_budget: usize,
-    /// Only while a sweep may find nearly `max_relocated_bytes`.
-    sizes: Option<QueueSizes>,
-    /// The result of the last sweep, if it has caused a warning.
-    warned: Option<QueueSizes>,
-    /// Queues have given way since the last sweep, so the next one can free space.
-    has_dropped: bool,
-}
-
-impl RelocatedSweep {
-    /// Queues may have to give way, or have just done so.
-    fn is_urgent(&self) -> bool {
-        self.sizes.is_some() || self.has_dropped
-    }
+    /// Room is short, and the next sweep can free much.
+    is_requested: bool,
+    /// The current sweep was requested.
+    is_urgent: bool,
+    /// The disk has room for the rewrite that the current sweep's deletions will cause.
+    may_rewrite: bool,
+    /// The start and the size of the unneeded messages directly before `resume_at`.
+    unneeded: Option<(LogOffset, u64)>,
+    /// Messages have been deleted one by one since the last compaction.
+    has_deletions: bool,
 }
 
 impl RetentionProgress {
@@ -130,6 +130,19 @@ impl RetentionProgress {
     /// An upper bound for the size of the relocated messages. Unknown during a sweep.
     pub(super) fn relocated_bytes(&self) -> Option<u64> {
         self.sweep.resume_at.is_none().then_some(self.sweep.kept_bytes + self.sweep.added_bytes)
+    }
+
+    pub(super) fn request_sweep(&mut self) {
+        self.sweep.is_requested = true;
+    }
+
+    pub(super) fn has_deletions(&self) -> bool {
+        self.sweep.has_deletions
+    }
+
+    /// Call this when the relocated messages have been compacted.
+    pub(super) fn note_compaction(&mut self) {
+        self.sweep.has_deletions = false;
     }
 
     /// No segment that ends above this offset can be removed.
@@ -175,8 +188,9 @@ impl Retention<'_> {
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
         let max_bytes = max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
+        let room = self.wal.reserve().room_for_log(total_bytes(&self.wal.segments()));
         let (history_start, history_bytes) = self.recorder.needed();
-        let max_bytes = max_bytes.max(history_bytes);
+        let max_bytes = max_bytes.min(room).max(history_bytes);
         let removable_below = retention.removable_below().min(history_start);
         loop {
             self.pointers.update_pointer_index()?;
@@ -217,8 +231,11 @@ impl Retention<'_> {
             self.delete_oldest_relocated(&mut retention.sweep)?;
         }
         self.sweep_relocated(&mut retention.sweep)?;
-        retention.has_advanced =
-            has_relocated || self.wal.first() > first_before || retention.sweep.is_urgent();
+        let is_sweeping = retention.sweep.is_urgent || retention.sweep.is_requested;
+        if is_sweeping {
+            self.checkpoint_trigger.request_soon();
+        }
+        retention.has_advanced = has_relocated || self.wal.first() > first_before || is_sweeping;
         Ok(())
     }
 
@@ -238,7 +255,7 @@ impl Retention<'_> {
             if !self.pointers.may_point_into(&range) {
                 return Ok(true);
             }
-            if excess == 0 || !self.allows_relocation(retention) {
+            if excess == 0 || !self.wal.reserve().allows_relocation() {
                 return Ok(false);
             }
             let mut remaining = self.pointers.needed_messages(&range)?;
@@ -256,15 +273,6 @@ impl Retention<'_> {
             *database_synced = false;
         }
         Ok(copying.remaining.is_empty())
-    }
-
-    /// A fast publisher can fill the disk with the log alone. Relocation must then go on up to its
-    /// limit, because queues give way only there.
-    fn allows_relocation(&self, retention: &RetentionProgress) -> bool {
-        let (reserve, limit) = (self.wal.reserve(), self.settings.max_relocated_bytes);
-        reserve.allows_relocation()
-            || retention.relocated_bytes().is_some_and(|bytes| bytes <= limit)
-                && reserve.has_free(limit.min(MAX_COMPACTION_BYTES))
     }
 
     /// Takes messages from the end of `remaining`, and copies them into the database until about
@@ -341,54 +349,55 @@ impl Retention<'_> {
         }
         lowest = self.links.lowest_pinned().map_or(lowest, |pinned| pinned.min(lowest));
         if lowest > sweep.deleted_below {
-            self.database.delete_below(Space::Relocated, &relocated_key(lowest))?;
+            self.delete_files(LogOffset::ZERO..lowest)?;
             sweep.deleted_below = lowest;
         }
         Ok(())
     }
 
-    /// Continues the sweep, or begins one if it is due. At its end, queues may have to give way.
+    /// Removes the database's files that lie within this range, in which no synced queue may have a
+    /// message.
+    fn delete_files(&self, range: Range<LogOffset>) -> Result<(), StorageError> {
+        let (from, to) = (relocated_key(range.start), relocated_key(range.end));
+        self.database.delete_range(Space::Relocated, &from, &to)
+    }
+
+    /// Continues the sweep, or begins one if it is due.
     fn sweep_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
+        let reserve = self.wal.reserve();
+        let is_small = self.settings.is_disk_small();
+        let may_rewrite = |bytes| !is_small || reserve.has_room_to_rewrite(bytes);
         let min_growth = self.settings.max_garbage_bytes.unwrap_or(MIN_SWEEP_GROWTH_BYTES);
-        let limit = self.settings.max_relocated_bytes;
-        let bytes = sweep.kept_bytes + sweep.added_bytes;
-        let measures = needs_sizes(self.queues, bytes, limit);
-        let due = sweep.added_bytes >= min_growth
-            && (sweep.added_bytes >= sweep.kept_bytes || bytes > limit)
-            || measures && self.queues.tenants().has_tenants() && sweep.added_bytes > limit / 16
-            || sweep.has_dropped
-            || sweep.warned.as_ref().is_some_and(|sizes| sizes.have_shrunk(self.queues))
-            || self.wal.reserve().is_reached();
-        // `delete_below` may have left messages behind, which matters only on a small disk.
-        let first = if self.settings.max_garbage_bytes.is_some() {
-            LogOffset::ZERO
-        } else {
-            sweep.deleted_below
-        };
+        let due = sweep.added_bytes >= min_growth.max(sweep.kept_bytes)
+            || sweep.is_requested
+            || reserve.is_reached();
+        // `delete_files` may have left messages behind, which matters only on a small disk.
+        let first = if is_small { LogOffset::ZERO } else { sweep.deleted_below };
         let Some(from) = sweep.resume_at.or_else(|| due.then_some(first)) else {
             return Ok(());
         };
         if sweep.resume_at.is_none() {
-            (sweep.added_bytes, sweep.kept_bytes, sweep.warned) = (0, 0, None);
-            sweep.sizes = measures.then(QueueSizes::default);
+            sweep.may_rewrite = may_rewrite(sweep.kept_bytes + sweep.added_bytes);
+            sweep.is_urgent = std::mem::take(&mut sweep.is_requested);
+            (sweep.added_bytes, sweep.kept_bytes, sweep.unneeded) = (0, 0, None);
         }
         self.sweep_from(from, sweep)?;
         if sweep.resume_at.is_none() {
-            let (sizes, total_bytes) = (sweep.sizes.take().unwrap_or_default(), sweep.kept_bytes);
-            sweep.has_dropped = sizes.shrink(self.queues, total_bytes, limit);
-            sweep.warned = sizes.warn(self.queues, total_bytes, limit);
-        }
-        if sweep.has_dropped || sweep.sizes.is_some() && !self.wal.reserve().is_reached() {
-            self.checkpoint_trigger.request_soon();
+            sweep.is_urgent = false;
+            // So little may be left that it can now be rewritten.
+            sweep.is_requested |=
+                !sweep.may_rewrite && may_rewrite(sweep.kept_bytes + sweep.added_bytes);
         }
         Ok(())
     }
 
     /// Deletes the relocated messages that no queue points to, in one step of a sweep.
     fn sweep_from(&self, from: LogOffset, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
+        // After an error, the next step skips messages, so it must not continue this run.
+        let mut run = sweep.unneeded.take();
         let mut found = Vec::new();
         let mut read_bytes = 0;
-        let max_bytes = if sweep.is_urgent() { URGENT_SWEEP_STEP_BYTES } else { SWEEP_STEP_BYTES };
+        let max_bytes = if sweep.is_urgent { URGENT_SWEEP_STEP_BYTES } else { SWEEP_STEP_BYTES };
         self.database.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
             found.push((relocated_offset(key)?, record.len() as u64));
             read_bytes += record.len();
@@ -399,27 +408,33 @@ impl Retention<'_> {
         let Some((last, _)) = found.last() else { return Ok(()) };
         let range = from..last.next();
         let pointers = self.pointers.needed_messages(&range)?;
-        let (mut changes, mut message_bytes) = (WriteBatch::default(), AHashMap::new());
+        let (mut changes, mut runs) = (WriteBatch::default(), Vec::new());
         for (offset, bytes) in found {
             let start = pointers.partition_point(|pointer| pointer.0 < offset);
             let end = pointers.partition_point(|pointer| pointer.0 <= offset);
             let needed = &pointers[start..end];
             if needed.is_empty() {
                 changes.delete(Space::Relocated, relocated_key(offset));
+                run.get_or_insert((offset, 0)).1 += bytes;
             } else {
-                let bytes = self.compact_record(offset, needed, &mut changes)?.unwrap_or(bytes);
-                sweep.kept_bytes += bytes;
-                message_bytes.insert(offset, bytes / needed.len() as u64);
+                runs.extend(run.take().map(|(first, size)| (first..offset, size)));
+                sweep.kept_bytes +=
+                    self.compact_record(offset, needed, &mut changes)?.unwrap_or(bytes);
             }
         }
-        if let Some(sizes) = &mut sweep.sizes {
-            self.pointers.visit_pointers(&range, |key, number, seq, message| {
-                let bytes = message_bytes.get(&message.0).copied().unwrap_or(0);
-                sizes.add(self.queues, (key, number), seq, (message, bytes));
-            })?;
-            sizes.end_step();
+        runs.extend(run.map(|(first, size)| (first..range.end, size)));
+        runs.retain(|(_, size)| *size >= MIN_DELETED_RUN_BYTES);
+        if !runs.is_empty() && (sweep.is_urgent || !sweep.may_rewrite) {
+            // Sync first, or a crash could restore entries that point into these files.
+            self.database.sync()?;
+            runs.into_iter().try_for_each(|(range, _)| self.delete_files(range))?;
         }
-        if changes.is_empty() { Ok(()) } else { self.database.commit(changes) }
+        if sweep.may_rewrite && !changes.is_empty() {
+            sweep.has_deletions = true;
+            self.database.commit(changes)?;
+        }
+        sweep.unneeded = run;
+        Ok(())
     }
 
     /// If fewer than half of the relocated messages at `offset` are needed, rewrites their record

@@ -328,7 +328,7 @@ impl Database for FjallDatabase {
         self.with_open(|open| {
             let snapshot = open.database.snapshot();
             // Create the iterators now, before the next change. Unlike the snapshot itself, they
-            // keep alive the files that `delete_below` would remove.
+            // keep alive the files that `delete_range` would remove.
             let rows = |(space, keyspace): (&Space, &Keyspace)| {
                 let (path, iterating) = (path.clone(), Arc::clone(&self.iterators));
                 let rows = snapshot.iter(keyspace).map(move |guard| {
@@ -373,12 +373,12 @@ impl Database for FjallDatabase {
         })
     }
 
-    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
+    fn delete_range(&self, space: Space, from: &[u8], to: &[u8]) -> Result<(), StorageError> {
         // This deletes only whole files. Remaining keys are deleted individually later.
         self.write(|open| {
             let keyspace = open.space(space);
             let bytes_before = keyspace.disk_space();
-            keyspace.tree.drop_range(..end)?;
+            keyspace.tree.drop_range(from..to)?;
             if keyspace.disk_space() < bytes_before {
                 // fjall frees the files only when a later write is flushed, so make the next write
                 // start a flush.
@@ -418,7 +418,7 @@ impl Database for FjallDatabase {
         self.sync()?;
         self.write(|open| {
             fjall_journal::flush(&open.database, open.keyspaces.values().rev())?;
-            // As in `delete_below`, the next flush frees the old files.
+            // As in `delete_range`, the next flush frees the old files.
             open.unflushed.store(FLUSH_BYTES, Ordering::Relaxed);
             open.space(space).major_compact()
         })
@@ -514,7 +514,7 @@ mod tests {
         let files = files.expect("flushes");
         let count = || std::fs::read_dir(&files).expect("the folder exists").count();
         assert_eq!(count(), 1);
-        database.delete_below(Space::Relocated, b"2").expect("deletes");
+        database.delete_range(Space::Relocated, b"0", b"2").expect("deletes");
         put(&database, b"1", b"one");
         // A background thread may be using the file.
         let is_freed = (0..1000).any(|_| {

@@ -113,6 +113,9 @@ impl Queue {
         let sizes = pointers.iter().map(|pointer| {
             item(pointer).batch().message_bytes(pointer.index as usize) as u64 + OVERHEAD_BYTES
         });
+        if let Some(bytes) = &mut self.bytes {
+            bytes.add(self.meta.floor(), first_seq, sizes.clone());
+        }
         self.meta.extents.add(first_seq, sizes, max_bytes);
         let mut delta = self.set_retention_bytes(max_bytes);
         delta.unstored_chunk_bytes += added_bytes;

@@ -21,6 +21,7 @@
 //! | `integration` | serves an integration |
 //! | `trim`, `expire` | choose the entries that a limit or an expiry removes |
 //! | `remove` | removes entries, and notes their loss |
+//! | `measure` | tells how much the queue stores |
 
 mod append;
 mod delivery;
@@ -32,18 +33,18 @@ mod integration;
 pub(crate) mod limits;
 mod listing;
 pub(crate) mod losses;
+pub(crate) mod measure;
 pub(crate) mod meta;
 mod reader;
 pub(crate) mod records;
 mod remove;
 mod replay;
 mod retention_limit;
-pub(crate) mod tenant_bytes;
+pub(crate) mod sizes;
 mod trim;
 mod trimmed;
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use sluice_storage::Incarnation;
 
@@ -55,7 +56,7 @@ use self::meta::{ChunkChanges, CounterDelta, Evict, LogRange, QueueMeta};
 use self::reader::Reader;
 use self::replay::Replay;
 use self::retention_limit::RetentionLimit;
-use self::tenant_bytes::{QueueBytes, Run};
+use self::sizes::QueueBytes;
 use self::trimmed::Trimmed;
 use crate::chunks::{Chunk, Chunks};
 
@@ -70,7 +71,7 @@ pub(crate) struct Queue {
     retention: RetentionLimit,
     listing: Listing,
     losses: Option<Box<Losses>>,
-    /// Only if the queue's name has a tenant.
+    /// `None` until [`Self::track_size`].
     bytes: Option<Box<QueueBytes>>,
 }
 
@@ -154,36 +155,6 @@ impl Queue {
     #[cfg(test)]
     pub(crate) fn hot_capacity(&self) -> usize {
         self.entries.hot().capacity()
-    }
-
-    // === the size of a tenant's queue ===
-
-    /// Makes the queue keep track of its size.
-    pub(crate) fn for_tenant(mut self) -> Self {
-        self.bytes = Some(Box::new(QueueBytes::new(self.meta.next_seq)));
-        self
-    }
-
-    /// The size of a tenant's queue, as far as it is measured.
-    pub(crate) fn count_bytes(&mut self) -> u64 {
-        self.bytes.as_mut().map_or(0, |bytes| bytes.count(&self.meta.unacked))
-    }
-
-    /// See [`QueueBytes::first_within`].
-    pub(crate) fn first_within(&self, max_bytes: u64) -> u64 {
-        self.bytes.as_ref().map_or(0, |bytes| bytes.first_within(&self.meta.unacked, max_bytes))
-    }
-
-    /// See [`QueueBytes::unmeasured`].
-    pub(crate) fn unmeasured(&self, parts: u64) -> Vec<Range<u64>> {
-        let ranges = self.bytes.as_ref().map(|bytes| bytes.unmeasured(&self.meta.unacked, parts));
-        ranges.unwrap_or_default()
-    }
-
-    pub(crate) fn set_measured(&mut self, runs: Vec<Run>) {
-        if let Some(bytes) = &mut self.bytes {
-            bytes.set_measured(runs);
-        }
     }
 
     // === checkpoints ===

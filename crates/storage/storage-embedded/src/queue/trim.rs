@@ -54,14 +54,13 @@ impl Queue {
         self.trim_below(u64::MAX, self.excess(limit), delta);
     }
 
-    /// Removes the oldest removable entries below `end`, until at most `kept` are left there.
-    pub(crate) fn give_way(&mut self, end: u64, kept: u64) -> CounterDelta {
+    /// Removes the removable entries below `end`.
+    pub(super) fn give_way(&mut self, end: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         if self.retention.max_bytes().is_some() {
-            self.remove_below(end.saturating_sub(kept), &mut delta);
+            self.remove_below(end, &mut delta);
         } else {
-            let excess = self.meta.unacked.count_below(end).saturating_sub(kept);
-            self.trim_below(end, excess, &mut delta);
+            self.trim_below(end, u64::MAX, &mut delta);
         }
         self.prune_metadata(&mut delta);
         delta

@@ -223,8 +223,7 @@ impl Queues {
 
     /// Adds a queue that was loaded from the database.
     pub(crate) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
-        let queue =
-            self.register_if_integration(&key, measured(&key, Queue::from_stored(meta, chunks)));
+        let queue = self.register_if_integration(&key, Queue::from_stored(meta, chunks));
         if !key.is_application() && queue.burst_bytes() > 0 {
             let is_recovered = true;
             self.bursts.begin(&key, queue.meta().number, is_recovered);
@@ -305,8 +304,7 @@ impl Queues {
                 return;
             }
         }
-        let mut fresh = self
-            .register_if_integration(&key, measured(&key, Queue::new(offset.get(), incarnation)));
+        let mut fresh = self.register_if_integration(&key, Queue::new(offset.get(), incarnation));
         // No connection attaches to a backlog. Its members count as present until they stall.
         if key.group_filter().is_some() {
             fresh.add_reader();
@@ -680,7 +678,6 @@ impl Queues {
         incarnation: Incarnation,
         max_bytes: u64,
     ) {
-        let max_bytes = max_bytes.min(self.settings.max_relocated_bytes);
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| delta = queue.set_retention_bytes(max_bytes));
         self.apply_delta(key, delta);
@@ -940,11 +937,6 @@ impl Queues {
         drop(shard);
         self.apply_delta(key, delta);
     }
-}
-
-/// Makes the queue of a tenant keep track of its size.
-fn measured(key: &QueueKey, queue: Queue) -> Queue {
-    if TenantStorage::named_by(key.name()).is_some() { queue.for_tenant() } else { queue }
 }
 
 #[cfg(test)]

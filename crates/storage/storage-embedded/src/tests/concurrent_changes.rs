@@ -72,8 +72,8 @@ impl Database for HookedDatabase {
         self.inner.sync()
     }
 
-    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
-        self.inner.delete_below(space, end)
+    fn delete_range(&self, space: Space, from: &[u8], to: &[u8]) -> Result<(), StorageError> {
+        self.inner.delete_range(space, from, to)
     }
 
     fn bytes(&self, space: Space) -> u64 {

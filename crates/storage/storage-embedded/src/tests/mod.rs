@@ -20,5 +20,6 @@ mod links;
 mod long_keys;
 mod random_checkpoints;
 mod relocated;
+mod room;
 mod sample_folder;
 mod small_disk;

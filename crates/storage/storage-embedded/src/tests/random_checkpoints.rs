@@ -88,9 +88,9 @@ impl Database for PausingDatabase {
         self.0.sync()
     }
 
-    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
+    fn delete_range(&self, space: Space, from: &[u8], to: &[u8]) -> Result<(), StorageError> {
         pause(false);
-        self.0.delete_below(space, end)
+        self.0.delete_range(space, from, to)
     }
 
     fn bytes(&self, space: Space) -> u64 {

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::ClientId;
-use sluice_storage::{
-    AppendOutcome, Durability, QueueKey, RetentionLimits, Row, Table, TenantDirectory,
-};
+use sluice_storage::{AppendOutcome, Durability, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use sluice_storage_testing::simulated::SimDisk;
@@ -15,14 +12,14 @@ use super::harness::Harness;
 use crate::database::fjall_database::FjallDatabase;
 use crate::{Embedded, EmbeddedSettings};
 
-const DISK_BYTES: u64 = 24 << 20;
-const MESSAGE_BYTES: u64 = 100_000;
+pub(super) const DISK_BYTES: u64 = 24 << 20;
+pub(super) const MESSAGE_BYTES: u64 = 100_000;
 
-async fn small_engine() -> Harness {
+pub(super) async fn small_engine() -> Harness {
     small_engine_with(|_| {}).await
 }
 
-async fn small_engine_with(configure: impl FnOnce(&mut EmbeddedSettings)) -> Harness {
+pub(super) async fn small_engine_with(configure: impl FnOnce(&mut EmbeddedSettings)) -> Harness {
     let mut settings = EmbeddedSettings::default();
     settings.fit_disk(DISK_BYTES);
     configure(&mut settings);
@@ -102,95 +99,10 @@ async fn a_message_that_is_too_large_for_the_disk_does_not_stop_others() {
 }
 
 /// Takes the size of the database from the space of the disk, and lets some checkpoints run.
-async fn settle(engine: &Harness, database: &impl Database) {
+pub(super) async fn settle(engine: &Harness, database: &impl Database) {
     let bytes = database.bytes(Space::Relocated) + database.bytes(Space::Table(Table::Retained));
     engine.disk.limit_space(Some(DISK_BYTES - bytes));
     tokio::time::sleep(Duration::from_millis(300)).await;
-}
-
-/// INV-4. The client has left with one message in flight.
-#[tokio::test(start_paused = true)]
-async fn a_queue_that_would_fill_the_volume_drops_its_oldest_messages() {
-    const MESSAGES: u64 = 2 * DISK_BYTES / MESSAGE_BYTES;
-    let mut engine = small_engine_with(|all| all.limit_queues_to_volume(DISK_BYTES)).await;
-    engine.publish(&["of another client"]).await;
-    engine.route().await;
-    engine.queue = device_queue("offline");
-    engine.open_queue().await;
-    engine.stores.queues.session.close(&engine.queue, FIRST, 2);
-    let payload = "m".repeat(MESSAGE_BYTES as usize);
-    for _ in 0..MESSAGES {
-        engine.publish(&[&payload]).await;
-        engine.route().await;
-        settle(&engine, &*engine.database).await;
-    }
-    let seqs: Vec<u64> = engine.read().await.into_iter().map(|(seq, _)| seq).collect();
-    assert!(seqs.len() as u64 * MESSAGE_BYTES > DISK_BYTES / 4, "{seqs:?}");
-    assert_eq!(seqs, Vec::from_iter([1].into_iter().chain(seqs[1]..=MESSAGES)));
-    assert_eq!(engine.stores.log.damage(), None);
-    assert_eq!(engine.crash().read().await, [(1, "of another client".to_owned())]);
-}
-
-/// INV-4. The quiet tenant has the largest queue.
-#[tokio::test(start_paused = true)]
-async fn the_tenant_that_stores_the_most_gives_way_after_a_warning() {
-    let mut engine = small_engine_with(|all| all.limit_queues_to_volume(DISK_BYTES)).await;
-    let storage = Arc::clone(engine.stores.queues.session.tenant_storage().unwrap());
-    let (has_tenants, quota) = (Box::new(|| true), Box::new(|_: &str| Some(u64::MAX)));
-    storage.set_directory(TenantDirectory { has_tenants, quota });
-    let quiet = device_queue("$tenant/quiet/c");
-    let noisy = Vec::from_iter((0..100).map(|n| device_queue(&format!("$tenant/noisy/{n}"))));
-    for queue in noisy.iter().chain([&quiet]) {
-        engine.stores.queues.session.open(queue, FIRST).await.expect("opens");
-    }
-    let (payload, mut warning) = ("m".repeat(MESSAGE_BYTES as usize / 2), None);
-    for (count, queue) in (1..).zip([&quiet; 10].into_iter().chain(noisy.iter().cycle().take(700)))
-    {
-        engine.queue = queue.clone();
-        engine.publish(&[&payload]).await;
-        engine.route().await;
-        settle(&engine, &*engine.database).await;
-        let depths = noisy.iter().chain([&quiet]).map(|it| engine.stores.queues.inspect.depth(it));
-        if depths.sum::<u64>() == count {
-            warning = storage.shortage();
-        }
-    }
-    assert_eq!(warning.expect("a warning precedes the first drop").first_to_lose, "noisy");
-    engine.queue = quiet;
-    assert_eq!(engine.read().await.len(), 10);
-    noisy.iter().for_each(|queue| engine.stores.queues.session.remove(queue, FIRST));
-    tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!(storage.shortage(), None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn publishers_resume_after_a_burst_for_one_queue_has_filled_the_volume() {
-    let mut engine = small_engine_with(|all| all.limit_queues_to_volume(DISK_BYTES)).await;
-    let payload = "m".repeat(MESSAGE_BYTES as usize);
-    while matches!(engine.append(&[&payload]).await, AppendOutcome::Stored(_)) {}
-    engine.route().await;
-    for _ in 0..50 {
-        settle(&engine, &*engine.database).await;
-    }
-    engine.publish(&[&payload]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_integration_retains_no_more_than_the_volume_can_hold() {
-    let mut engine = small_engine_with(|all| all.limit_queues_to_volume(DISK_BYTES)).await;
-    engine.queue = QueueKey::Application(ClientId::new("$integration/1"));
-    engine.open_queue().await;
-    let queues = Arc::clone(&engine.stores.queues.integration);
-    let limits = RetentionLimits { max_bytes: 1 << 30, max_age: Duration::MAX };
-    queues.apply_retention(&engine.queue, FIRST, limits).await.expect("applies");
-    let payload = "m".repeat(MESSAGE_BYTES as usize);
-    for _ in 0..DISK_BYTES / MESSAGE_BYTES {
-        engine.publish(&[&payload]).await;
-        engine.route().await;
-        settle(&engine, &*engine.database).await;
-    }
-    let progress = queues.apply_retention(&engine.queue, FIRST, limits).await.expect("applies");
-    assert!(progress.lost > 0 && progress.unsent_bytes > DISK_BYTES / 10);
 }
 
 async fn put(engine: &mut Harness, table: Table, key: u32, value: Option<&[u8]>) -> bool {

@@ -69,6 +69,32 @@ impl Reserve {
         self.segments.disk().free_bytes().unwrap_or(u64::MAX)
     }
 
+    /// The space for the log and the relocated messages, which now take `used_bytes`. It leaves a
+    /// margin to the reserve, at which all publishers are refused. `None` if it has no limit.
+    pub(crate) fn room_for_messages(&self, used_bytes: u64) -> Option<u64> {
+        self.room_above(self.base_bytes + self.base_bytes / 4, used_bytes)
+    }
+
+    /// The size up to which the log, which now has `log_bytes`, slows down no publisher.
+    pub(crate) fn room_for_log(&self, log_bytes: u64) -> u64 {
+        let room = self.room_above(2 * self.base_bytes, log_bytes);
+        room.map_or(u64::MAX, |room| room.max(self.base_bytes / 4))
+    }
+
+    fn room_above(&self, kept_bytes: u64, used_bytes: u64) -> Option<u64> {
+        let free = (self.base_bytes > 0).then(|| self.segments.disk().free_bytes()).flatten()?;
+        let kept_bytes = kept_bytes + self.compaction_bytes.load(Ordering::Relaxed);
+        Some(
+            free.saturating_add(used_bytes + self.segments.spare_bytes())
+                .saturating_sub(kept_bytes),
+        )
+    }
+
+    /// Whether a second copy of this much data leaves a quarter of the reserve free.
+    pub(crate) fn has_room_to_rewrite(&self, bytes: u64) -> bool {
+        self.has_free(bytes + self.base_bytes / 4)
+    }
+
     /// Whether the last [`Self::check`] has found no room for new messages.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)

@@ -220,6 +220,10 @@ impl Segments {
         self.spares.lock().pop()
     }
 
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spares.lock().len() as u64 * self.spare_file_bytes.load(Ordering::Relaxed)
+    }
+
     pub(super) fn delete_spares(&self) {
         let spares = std::mem::take(&mut *self.spares.lock());
         for spare in spares {

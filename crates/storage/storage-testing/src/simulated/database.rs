@@ -53,7 +53,7 @@ impl MemoryDatabase {
         self.state.lock().scans
     }
 
-    /// Makes commits, syncs and `delete_below` fail, or succeed again.
+    /// Makes commits, syncs and `delete_range` fail, or succeed again.
     pub fn fail(&self, failing: bool) {
         self.state.lock().failing = failing;
     }
@@ -139,10 +139,11 @@ impl Database for MemoryDatabase {
         Ok(())
     }
 
-    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
+    fn delete_range(&self, space: Space, from: &[u8], to: &[u8]) -> Result<(), StorageError> {
         let mut state = self.state.lock();
         state.check_not_failing()?;
-        let is_deleted = |key_space: Space, key: &[u8]| key_space == space && key < end;
+        let is_deleted =
+            |key_space: Space, key: &[u8]| key_space == space && from <= key && key < to;
         state.contents.retain(|(key_space, key), _| !is_deleted(*key_space, key));
         for undo in &mut state.unsynced {
             undo.retain(|(key_space, key, _)| !is_deleted(*key_space, key));

@@ -1,5 +1,4 @@
-//! Chooses the queues that drop messages when storage is short: those of the tenant that stores the
-//! most, and of these the largest. Sizes are bytes or messages, whichever is short.
+//! What tenants store, and how to take an excess from those that have the most.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,9 +6,10 @@ use std::collections::BTreeMap;
 /// The name under which all clients outside tenants count as one tenant.
 pub const OUTSIDE: &str = "";
 
-/// What the queues of one tenant store.
+/// What the queues of one tenant store, in bytes or in messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Holding {
+    /// A payload that is stored once for several queues counts once.
     pub total: u64,
     /// The size of the largest queue.
     pub largest: u64,
@@ -17,8 +17,6 @@ pub struct Holding {
 
 /// By tenant.
 pub type Holdings = BTreeMap<String, Holding>;
-/// By tenant, the size to which each of its queues must shrink.
-pub type QueueSizeLimits = BTreeMap<String, u64>;
 
 impl Holding {
     pub fn of_queue(size: u64) -> Self {
@@ -29,21 +27,10 @@ impl Holding {
         self.total += other.total;
         self.largest = self.largest.max(other.largest);
     }
-
-    /// Lowers the largest queue by the factor by which the total must fall. This never frees too
-    /// much, but too little if the queues differ in size, so callers measure and ask again.
-    pub fn queue_limit(self, max_total: u64) -> Option<u64> {
-        (self.total > max_total).then(|| scale(self.largest, max_total, self.total))
-    }
 }
 
 pub fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
     (u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1))) as u64
-}
-
-/// Whether it is time to warn that queues will give way.
-pub fn is_nearly_full(used: u64, limit: u64) -> bool {
-    used > limit / 3 * 2
 }
 
 /// The highest common limit under which `sizes` add up to at most `room`. It is never below an
@@ -58,15 +45,6 @@ pub fn level(sizes: impl IntoIterator<Item = u64>, mut room: u64) -> u64 {
         room -= size;
     }
     u64::MAX
-}
-
-/// The limits that bring all tenants together towards `room`.
-pub fn queue_limits(holdings: &Holdings, room: u64) -> QueueSizeLimits {
-    let level = level(holdings.values().map(|holding| holding.total), room);
-    let limit = |(tenant, holding): (&String, &Holding)| {
-        holding.queue_limit(level).map(|limit| (tenant.clone(), limit))
-    };
-    holdings.iter().filter_map(limit).collect()
 }
 
 /// Applies `limit` to the queues of one tenant, the largest first. `shrink` returns how much it has
@@ -85,43 +63,11 @@ pub fn shorten<Q>(mut queues: Vec<(Q, u64)>, limit: u64, mut shrink: impl FnMut(
 
 #[cfg(test)]
 mod tests {
-    use proptest::collection::vec;
-    use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
-
     use super::*;
 
-    fn holdings(tenants: &[Vec<u64>]) -> Holdings {
-        let mut all = Holdings::new();
-        for (tenant, queues) in tenants.iter().enumerate() {
-            let holding = all.entry(tenant.to_string()).or_default();
-            queues.iter().for_each(|size| holding.add(Holding::of_queue(*size)));
-        }
-        all
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
-
-        #[test]
-        fn all_fit_in_the_end_and_a_tenant_within_an_equal_share_loses_nothing(
-            before in vec(vec(0..1000_u64, 1..20), 1..6),
-            room in 0..30_000_u64,
-        ) {
-            let mut after = before.clone();
-            while after.iter().flatten().sum::<u64>() > room {
-                let limits = queue_limits(&holdings(&after), room);
-                prop_assert!(!limits.is_empty());
-                for (tenant, limit) in limits {
-                    let queues = &mut after[tenant.parse::<usize>().unwrap()];
-                    queues.iter_mut().for_each(|size| *size = limit.min(*size));
-                }
-            }
-            let share = room / before.len() as u64;
-            for (before, after) in before.iter().zip(&after) {
-                prop_assert!(before == after || before.iter().sum::<u64>() > share);
-            }
-        }
+    #[test]
+    fn only_the_largest_sizes_are_above_the_level() {
+        assert_eq!([100, 70, 30].map(|room| level([60, 10, 30], room)), [u64::MAX, 30, 10]);
     }
 
     #[test]

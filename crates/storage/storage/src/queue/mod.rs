@@ -26,6 +26,7 @@ mod read;
 mod seq_set;
 mod session;
 mod setting;
+mod shortage;
 mod tenant_storage;
 
 pub use append::{Appended, QueueAppend, QueueAppender, QueueEntry, QueuePointer};
@@ -39,4 +40,5 @@ pub use read::{Page, QueueReader, QueuedMessage};
 pub use seq_set::SeqSet;
 pub use session::SessionQueues;
 pub use setting::QueueSetting;
-pub use tenant_storage::{FindQuota, Shortage, TenantDirectory, TenantStorage};
+pub use shortage::{Resource, SharedRoom, Shortage, backlog_name};
+pub use tenant_storage::{FindQuota, QueueUsage, Shortages, TenantDirectory, TenantStorage};

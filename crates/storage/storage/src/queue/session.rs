@@ -52,7 +52,7 @@ pub trait SessionQueues: QueueLifecycle + QueueReader {
         None
     }
 
-    /// Where the engine learns the tenants, and reports what they store, if it measures that.
+    /// Where the engine learns the tenants, and reports what queues store, if it measures that.
     fn tenant_storage(&self) -> Option<&Arc<TenantStorage>> {
         None
     }

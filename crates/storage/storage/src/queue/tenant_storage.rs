@@ -1,17 +1,16 @@
-//! What an engine and the sessions tell each other about the storage of tenants. The engine measures
-//! the queues and shortens them, and the sessions know the tenants and their quotas.
+//! What an engine and the sessions tell each other about the room for queues. The engine measures the
+//! queues. The sessions know the tenants and their quotas, and refuse the messages for closed queues.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use sluice_mqtt::mount::{tenant_of_client, tenant_of_group, tenant_of_topic};
 
-use super::give_way::{Holdings, OUTSIDE, QueueSizeLimits, is_nearly_full, scale};
-
-/// The drops of further queues are only counted.
-const MAX_SHORTENED: usize = 10_000;
+use super::give_way::{Holdings, OUTSIDE};
+use super::shortage::{Resource, SharedRoom, Shortage};
 
 /// Returns a tenant's quota of stored bytes, which is `u64::MAX` if it has none. `None`: there is no
 /// such tenant.
@@ -22,36 +21,23 @@ pub struct TenantDirectory {
     pub quota: FindQuota,
 }
 
-/// The storage that all queues share is nearly full.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shortage {
-    pub percent: u64,
-    pub first_to_lose: String,
+/// What the queues store, in bytes or in messages.
+pub struct QueueUsage<'a> {
+    pub holdings: &'a Holdings,
+    /// The names and sizes of backlogs. Only those of tenants with a [`Shortage`] are needed.
+    pub backlogs: Vec<(&'a str, u64)>,
 }
 
-impl Shortage {
-    /// `None` while `used` is well below `limit`.
-    pub fn of(holdings: &Holdings, used: u64, limit: u64) -> Option<Self> {
-        let (largest, _) = holdings.iter().max_by_key(|(_, holding)| holding.total)?;
-        is_nearly_full(used, limit)
-            .then(|| Self { percent: scale(used, 100, limit), first_to_lose: largest.clone() })
-    }
-}
+/// By tenant.
+pub type Shortages = BTreeMap<String, Vec<Shortage>>;
 
 #[derive(Default)]
 pub struct TenantStorage {
     directory: OnceLock<TenantDirectory>,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    bytes: Holdings,
-    /// What each tenant could store at the last complete report, if it stored anything.
-    ceilings: Option<BTreeMap<String, u64>>,
-    shortened: BTreeSet<String>,
-    shortage: Option<Shortage>,
-    estimated_shortage: Option<Shortage>,
+    /// Every message reads this, so it needs no lock.
+    is_refusing: AtomicBool,
+    shortages: RwLock<Arc<Shortages>>,
+    bytes: RwLock<Holdings>,
 }
 
 impl fmt::Debug for TenantStorage {
@@ -102,99 +88,102 @@ impl TenantStorage {
         (self.directory.get()?.quota)(tenant)
     }
 
-    /// Takes the bytes in the queues of all tenants, and returns the limits that their quotas
-    /// demand. A report is incomplete while some queues are not measured, and then demands nothing.
-    ///
-    /// A new or lowered quota deletes nothing: a tenant that is already above it can keep as much
-    /// as it has, until it has less.
-    pub fn report(&self, bytes: Holdings, is_complete: bool) -> QueueSizeLimits {
-        let (mut state, mut limits) = (self.state.lock(), QueueSizeLimits::new());
-        if is_complete {
-            let mut ceilings = BTreeMap::new();
-            for (tenant, holding) in &bytes {
-                let earlier = |all: &BTreeMap<String, u64>| all.get(tenant).copied().unwrap_or(0);
-                let kept = state.ceilings.as_ref().map_or(u64::MAX, earlier).min(holding.total);
-                let ceiling = self.quota(tenant).unwrap_or(u64::MAX).max(kept);
-                limits.extend(holding.queue_limit(ceiling).map(|limit| (tenant.clone(), limit)));
-                ceilings.insert(tenant.clone(), ceiling);
-            }
-            state.ceilings = Some(ceilings);
+    /// Takes a new count of the queues, and decides which of them are closed. `shared` is `None`
+    /// while there is plenty of that room.
+    pub fn report(&self, bytes: &QueueUsage<'_>, shared: Option<(&QueueUsage<'_>, SharedRoom)>) {
+        let mut all = Shortages::new();
+        for (tenant, holding) in bytes.holdings {
+            let found = self.quota(tenant).and_then(|quota| Shortage::of_quota(*holding, quota));
+            all.extend(found.map(|shortage| (tenant.clone(), vec![shortage])));
         }
-        state.bytes = bytes;
-        limits
+        self.add_backlogs(&mut all, Resource::Quota, bytes);
+        if let Some((usage, room)) = shared {
+            for (tenant, shortage) in Shortage::of_shared(usage.holdings, room) {
+                all.entry(tenant).or_default().push(shortage);
+            }
+            self.add_backlogs(&mut all, Resource::Shared, usage);
+        }
+        let is_refusing = all.values().flatten().any(Shortage::is_refusing);
+        *self.shortages.write() = Arc::new(all);
+        self.is_refusing.store(is_refusing, Ordering::Relaxed);
+        self.bytes.write().clone_from(bytes.holdings);
+    }
+
+    fn add_backlogs(&self, all: &mut Shortages, resource: Resource, usage: &QueueUsage<'_>) {
+        if all.is_empty() {
+            return;
+        }
+        let mut by_tenant: BTreeMap<&str, Vec<(&str, u64)>> = BTreeMap::new();
+        for &(queue, size) in &usage.backlogs {
+            by_tenant.entry(self.tenant_of_queue(queue)).or_default().push((queue, size));
+        }
+        for (tenant, shortages) in all {
+            if let Some(shortage) = shortages.iter_mut().find(|it| it.resource == resource) {
+                shortage.set_backlogs(by_tenant.remove(tenant.as_str()).unwrap_or_default());
+            }
+        }
     }
 
     pub fn stored_bytes(&self, tenant: &str) -> u64 {
-        self.state.lock().bytes.get(tenant).map_or(0, |holding| holding.total)
+        self.bytes.read().get(tenant).map_or(0, |holding| holding.total)
     }
 
-    /// Call this when a queue drops messages because of its tenant's quota.
-    pub fn note_shortened(&self, queue: &str) {
-        let shortened = &mut self.state.lock().shortened;
-        if shortened.len() < MAX_SHORTENED {
-            shortened.insert(queue.to_owned());
-        }
+    /// Whether any queue is closed.
+    #[inline]
+    pub fn is_refusing(&self) -> bool {
+        self.is_refusing.load(Ordering::Relaxed)
     }
 
-    /// The queues that quotas have shortened since the last call.
-    pub fn take_shortened(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.state.lock().shortened)
+    pub fn shortages(&self) -> Arc<Shortages> {
+        Arc::clone(&self.shortages.read())
     }
 
-    pub fn set_shortage(&self, shortage: Option<Shortage>) {
-        self.state.lock().shortage = shortage;
-    }
-
-    /// This applies while no shortage is measured.
-    pub fn set_estimated_shortage(&self, shortage: Option<Shortage>) {
-        self.state.lock().estimated_shortage = shortage;
-    }
-
-    pub fn shortage(&self) -> Option<Shortage> {
-        let has_tenants = self.has_tenants();
-        let state = self.state.lock();
-        state.shortage.clone().or_else(|| state.estimated_shortage.clone()).filter(|_| has_tenants)
+    /// Returns the resource for which a queue is closed. `has_reader` is `None` for a queue that
+    /// takes room only while it is a backlog.
+    pub fn closed_for(&self, queue: &str, has_reader: Option<bool>) -> Option<Resource> {
+        let (tenant, all) = (self.tenant_of_queue(queue), self.shortages());
+        let closes = |it: &&Shortage| {
+            it.closes_backlog(queue) || has_reader.is_some_and(|reads| it.closes_others(reads))
+        };
+        all.get(tenant)?.iter().find(closes).map(|shortage| shortage.resource)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use super::super::give_way::Holding;
     use super::*;
 
-    fn with_acme(quota: &Arc<AtomicU64>) -> TenantStorage {
-        let (storage, quota) = (TenantStorage::default(), Arc::clone(quota));
+    fn with_acme(quota: u64) -> TenantStorage {
+        let storage = TenantStorage::default();
         storage.set_directory(TenantDirectory {
             has_tenants: Box::new(|| true),
-            quota: Box::new(move |name| (name == "acme").then(|| quota.load(Ordering::Relaxed))),
+            quota: Box::new(move |name| (name == "acme").then_some(quota)),
         });
         storage
     }
 
     #[test]
-    fn a_tenant_above_a_lowered_quota_keeps_what_it_has_but_gets_no_more() {
-        let quota = Arc::new(AtomicU64::new(100));
-        let storage = with_acme(&quota);
-        let limit = |bytes, is_complete| {
-            let holdings = Holdings::from([("acme".to_owned(), Holding::of_queue(bytes))]);
-            storage.report(holdings, is_complete).get("acme").copied()
+    fn a_queue_is_closed_only_while_the_last_report_demands_it() {
+        let (storage, queues) = (with_acme(100), ["$tenant/acme/c", "$tenant/acme/d", "c"]);
+        let closed = |bytes, free: Option<u64>| {
+            let sizes = [("acme", bytes), (OUTSIDE, 9000)];
+            let holdings = sizes.map(|(name, size)| (name.to_owned(), Holding::of_queue(size)));
+            let backlogs = vec![(queues[0], bytes), (queues[2], 9000)];
+            let usage = QueueUsage { holdings: &Holdings::from(holdings), backlogs };
+            let room = |free| (&usage, SharedRoom { free, guaranteed_divisor: 8, drops: false });
+            storage.report(&usage, free.map(room));
+            queues.map(|queue| storage.closed_for(queue, Some(false)))
         };
-        assert_eq!([limit(5, false), limit(500, true)], [None, None], "after a restart");
-        assert_eq!([limit(600, true), limit(300, true)], [Some(500), None]);
-        assert_eq!([limit(400, true), limit(50, true)], [Some(300), None]);
-        assert_eq!([limit(101, true), limit(100, true)], [Some(100), None]);
-        quota.store(10, Ordering::Relaxed);
-        assert_eq!(limit(100, true), None);
-        storage.report(Holdings::new(), true);
-        assert_eq!(limit(100, true), Some(10));
+        assert_eq!(closed(101, None), [Some(Resource::Quota), None, None]);
+        assert_eq!(closed(100, Some(2000)), [None, None, Some(Resource::Shared)]);
+        assert!(storage.is_refusing());
+        assert_eq!((closed(100, Some(3000)), storage.is_refusing()), ([None; 3], false));
     }
 
     #[test]
     fn only_existing_tenants_own_queues_and_topics() {
-        let storage = with_acme(&Arc::default());
+        let storage = with_acme(0);
         let queues = ["$tenant/acme/c", "$share/$tenant:acme:g/acme/t", "$tenant/x/c", "c"];
         assert_eq!(queues.map(|it| storage.tenant_of_queue(it)), ["acme", "acme", "", ""]);
         for (tenant, filters) in [

@@ -318,7 +318,8 @@ fn meaning(reason: DropReason) -> &'static str {
             "The message is too large for the subscriber, or for the publish log."
         }
         DropReason::QuotaExceeded => {
-            "The retained message limit was reached, or a client sent too much before CONNACK."
+            "A subscriber's queue had no room, the retained message limit was reached, or a client \
+             sent too much before CONNACK."
         }
         DropReason::InflightWindowExceeded => {
             "Too many messages waited in memory for a client without a persistent session, or the \

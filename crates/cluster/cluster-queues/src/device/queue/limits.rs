@@ -9,7 +9,7 @@ use super::{Queue, Rest};
 use crate::burst::{Activity, Level};
 use crate::device::entries::Entry;
 use crate::effects::{Effects, Size};
-use crate::payloads::PayloadId;
+use crate::payloads::{Contents, PayloadId};
 use crate::trace::Key;
 
 impl Queue {
@@ -34,14 +34,14 @@ impl Queue {
         }
     }
 
-    pub(in crate::device) fn sent_count(&self) -> u64 {
+    fn sent_count(&self) -> u64 {
         self.entries.count_below(self.sent_below) as u64
     }
 
-    /// The payloads that [`Self::trim`] can drop, oldest first.
-    pub(in crate::device) fn droppable(&self) -> impl Iterator<Item = PayloadId> {
-        let unsent = self.entries.starting_at(self.sent_below);
-        unsent.filter(|entry| !entry.has_pubrec).map(|entry| entry.payload)
+    pub(in crate::device) fn contents<'a>(&'a self, name: &'a str) -> Contents<'a> {
+        let Size { messages, bytes } = self.entries.size();
+        let entries = Box::new(self.entries.starting_at(0).map(|entry| entry.payload));
+        Contents { queue: name, messages, bytes, entries }
     }
 
     fn may_be_sent(&self, entry: &Entry) -> bool {

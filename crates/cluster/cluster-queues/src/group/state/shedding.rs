@@ -10,7 +10,7 @@ use crate::group::entry::GroupEntry;
 use crate::group::member::Leased;
 use crate::group::policy::Slot;
 use crate::group::protocol::Context;
-use crate::payloads::PayloadId;
+use crate::payloads::{Contents, PayloadId};
 
 impl Group {
     /// What [`Self::trim`] limits: the number of messages without a lease, and the bytes of all.
@@ -21,15 +21,17 @@ impl Group {
         })
     }
 
-    /// The number of messages that members have, or are about to get.
-    pub(in crate::group) fn handed_out(&self) -> u64 {
-        self.members().map(|it| it.assigned.size().messages + it.lease_count()).sum()
-    }
-
-    /// The sizes of the messages that [`Self::apply_limit`] can drop, in its order.
-    pub(in crate::group) fn droppable(&self) -> impl Iterator<Item = u64> {
-        let count = self.backlog().messages.saturating_sub(1) as usize;
-        self.parked.iter().chain(self.waiting.iter()).take(count).map(|(_, it)| it.bytes.into())
+    /// The messages that members have count only by their number.
+    pub(in crate::group) fn contents<'a>(&'a self, filter: &'a str) -> Contents<'a> {
+        let handed_out: u64 =
+            self.members().map(|it| it.assigned.size().messages + it.lease_count()).sum();
+        let backlog = self.parked.iter().chain(self.waiting.iter());
+        Contents {
+            queue: filter,
+            messages: self.backlog().messages + handed_out,
+            bytes: if self.is_application() { 0 } else { self.backlog().bytes },
+            entries: Box::new(backlog.map(|(_, entry)| entry.payload)),
+        }
     }
 
     /// Drops the oldest messages until the group is within `limit`. Leases may use half of it, so

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use serde::Serialize;
 use sluice_limits::{Reservation, Tally};
-use sluice_mqtt::ClientId;
-use sluice_storage::{OwnLimits, QueueInspector, QueueKey, SessionQueues, TenantStorage};
+use sluice_mqtt::{ClientId, QoS};
+use sluice_storage::{OwnLimits, QueueInspector, QueueKey, Resource, SessionQueues, TenantStorage};
 use sluice_telemetry::problems::{Finding, MAX_PER_KIND};
 use sluice_tenants::{Quota, Tenant, Tenants, Totals};
 use tokio::time::{sleep, timeout};
 
 use super::meter::Meter;
 use super::notices::Notices;
+use super::room::Room;
 use super::shares::AllShares;
 use super::stored;
 use crate::client::conn::Conn;
@@ -77,7 +78,8 @@ pub struct TenantQuotas {
     delayed: Arc<Tally>,
     queues: Arc<dyn SessionQueues>,
     inspector: Arc<dyn QueueInspector>,
-    storage: Arc<TenantStorage>,
+    pub(crate) storage: Arc<TenantStorage>,
+    room: Room,
     /// In a cluster, the rows of sessions show the connections of all nodes.
     rows_show_connections: bool,
     notices: Notices,
@@ -92,6 +94,7 @@ impl TenantQuotas {
             tenants: Arc::clone(dependencies.security.tenants()),
             shares: AllShares::new(dependencies),
             meter: Meter::new(dependencies, &connections, &storage),
+            room: Room::new(dependencies, &storage),
             storage,
             connections,
             sessions: Arc::default(),
@@ -130,6 +133,27 @@ impl TenantQuotas {
     fn note_refusal(&self, tenant: &Tenant, quota: Quota, client: Option<&ClientId>) {
         tenant.usage().add(&Totals { refusals: 1, ..Totals::default() });
         self.notices.note(tenant, quota, client);
+    }
+
+    /// Returns `false` if a message must be refused, because it would enlarge a closed queue.
+    #[inline]
+    pub(crate) fn has_room_for(&self, publisher: &ClientId, topic: &str, qos: QoS) -> bool {
+        !self.storage.is_refusing() || self.avoids_closed_queues(publisher, topic, qos)
+    }
+
+    #[cold]
+    fn avoids_closed_queues(&self, publisher: &ClientId, topic: &str, qos: QoS) -> bool {
+        let Some((queue, lacks)) = self.room.closed_queue(publisher, topic, qos) else {
+            return true;
+        };
+        if lacks == Resource::Quota
+            && let Some(tenant) =
+                TenantStorage::named_by(&queue).and_then(|it| self.tenants.get(it))
+        {
+            let client = self.tenants.of_client(&queue).map(|_| ClientId::new(&queue));
+            self.note_refusal(&tenant, Quota::StoredBytes, client.as_ref());
+        }
+        false
     }
 
     /// Keeps room for a client's connection and session during its claim.
@@ -266,19 +290,11 @@ impl TenantQuotas {
                 self.notices.note(&tenant, Quota::QueueLength, Some(&client));
             }
         }
-        for queue in self.storage.take_shortened() {
-            if let Some(tenant) =
-                TenantStorage::named_by(&queue).and_then(|it| self.tenants.get(it))
-            {
-                let client = self.tenants.of_client(&queue).map(|_| ClientId::new(&queue));
-                self.notices.note(&tenant, Quota::StoredBytes, client.as_ref());
-            }
-        }
         let mut findings = self.notices.findings(window.as_millis() as u64);
         findings.extend(self.shares.findings(window));
         findings.truncate(MAX_PER_KIND);
         let is_cluster = self.rows_show_connections;
-        findings.extend(self.storage.shortage().map(|it| stored::finding(&it, is_cluster)));
+        findings.extend(stored::findings(&self.storage.shortages(), is_cluster));
         findings
     }
 

@@ -83,6 +83,6 @@ fn effect(quota: Quota) -> &'static str {
         Quota::RetainedMessages => "no further topic can retain a message",
         Quota::DelayedMessages => "delayed messages are refused",
         Quota::QueueLength => "full queues drop their oldest messages",
-        Quota::StoredBytes => "the largest queues drop their oldest messages",
+        Quota::StoredBytes => "messages for the largest queues are refused",
     }
 }

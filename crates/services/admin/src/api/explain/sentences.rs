@@ -282,7 +282,9 @@ fn dropped(reason: DropReason) -> &'static str {
         DropReason::NoSubscribers => "no member of the group was connected",
         DropReason::RateLimits => "a rate limit or the throughput quota was exceeded",
         DropReason::PacketTooLarge => "it exceeded the maximum packet size",
-        DropReason::QuotaExceeded => "a limit on retained or delayed messages was reached",
+        DropReason::QuotaExceeded => {
+            "a subscriber's queue, or the retained or delayed messages, had no room"
+        }
         DropReason::InflightWindowExceeded => "the client acknowledged too slowly",
         DropReason::ChannelNotWritable => "the client read too slowly",
         DropReason::QueueLimitExceeded => "the queue was full",

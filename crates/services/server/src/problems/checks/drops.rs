@@ -111,8 +111,10 @@ fn explanation(reason: DropReason) -> Option<(&'static str, &'static str)> {
              larger Kafka records and a rolling restart.",
         ),
         DropReason::QuotaExceeded => (
-            "publishers of retained messages, or of many messages before CONNACK",
-            "Delete retained messages that nobody needs, or raise `mqtt.retain-msg.max-count` or \
+            "publishers to a queue without room, of retained messages, or of many messages before \
+             CONNACK",
+            "The problem `queue-nearly-full` names a queue without room. Otherwise, delete retained \
+             messages that nobody needs, or raise `mqtt.retain-msg.max-count` or \
              `mqtt.retain-msg.max-bytes`. For a tenant, see also its quotas.",
         ),
         DropReason::InflightWindowExceeded | DropReason::ChannelNotWritable => (

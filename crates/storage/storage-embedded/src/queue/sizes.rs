@@ -1,5 +1,5 @@
-//! The size of a tenant's queue. It is only in memory, so `checkpoint::tenant_usage` measures it
-//! after a start.
+//! The sizes of a queue's messages. They are only in memory, and only for the queues that
+//! `checkpoint::census` counts.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,8 +19,12 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    fn queued_bytes(&self, unacked: &SeqSet) -> u64 {
-        scale(self.bytes, unacked.count_in(self.seqs.clone()), self.seqs.end - self.seqs.start)
+    fn bytes_of(&self, entries: u64) -> u64 {
+        scale(self.bytes, entries, self.seqs.end - self.seqs.start)
+    }
+
+    fn queued_bytes(&self, unacked: &SeqSet, from: u64) -> u64 {
+        self.bytes_of(unacked.count_in(self.seqs.start.max(from)..self.seqs.end))
     }
 }
 
@@ -30,13 +34,20 @@ pub(super) struct QueueBytes {
     runs: VecDeque<Run>,
     /// Of all runs, including the entries that have left them.
     bytes: u64,
-    /// The entries below this sequence number were loaded from the database, and have no run yet.
+    /// The entries below this sequence number were cold at first, and have no run yet.
     unmeasured_below: u64,
+    /// The previous count has seen the entries below this sequence number.
+    counted_below: u64,
 }
 
 impl QueueBytes {
-    pub(super) fn new(next_seq: u64) -> Self {
-        Self { runs: VecDeque::new(), bytes: 0, unmeasured_below: next_seq }
+    pub(super) fn new(first_hot: u64) -> Self {
+        Self {
+            runs: VecDeque::new(),
+            bytes: 0,
+            unmeasured_below: first_hot,
+            counted_below: first_hot,
+        }
     }
 
     /// `floor` is the first entry of the queue.
@@ -57,20 +68,31 @@ impl QueueBytes {
         }
     }
 
-    /// The size of the measured entries in `unacked`. Forgets the runs that have none.
-    pub(super) fn count(&mut self, unacked: &SeqSet) -> u64 {
+    /// Forgets the runs that have no entry in `unacked`. Returns `next_seq` of the previous call.
+    pub(super) fn begin_count(&mut self, unacked: &SeqSet, next_seq: u64) -> u64 {
         self.runs.retain(|run| unacked.count_in(run.seqs.clone()) > 0);
         if self.runs.is_empty() {
             self.runs.shrink_to_fit();
         }
         self.bytes = self.runs.iter().map(|run| run.bytes).sum();
-        self.runs.iter().map(|run| run.queued_bytes(unacked)).sum()
+        std::mem::replace(&mut self.counted_below, next_seq)
+    }
+
+    /// The size of the measured entries in `unacked`, from this sequence number on.
+    pub(super) fn bytes_from(&self, unacked: &SeqSet, from: u64) -> u64 {
+        self.runs.iter().map(|run| run.queued_bytes(unacked, from)).sum()
+    }
+
+    /// 0 if the entry is not measured.
+    pub(super) fn size_of(&self, seq: u64) -> u64 {
+        let run = self.runs.get(self.runs.partition_point(|run| run.seqs.end <= seq));
+        run.filter(|run| run.seqs.contains(&seq)).map_or(0, |run| run.bytes_of(1))
     }
 
     /// The lowest sequence number from which the entries have at most `max_bytes`.
     pub(super) fn first_within(&self, unacked: &SeqSet, mut max_bytes: u64) -> u64 {
         for run in self.runs.iter().rev() {
-            let Some(rest) = max_bytes.checked_sub(run.queued_bytes(unacked)) else {
+            let Some(rest) = max_bytes.checked_sub(run.queued_bytes(unacked, 0)) else {
                 return run.seqs.end - scale(run.seqs.end - run.seqs.start, max_bytes, run.bytes);
             };
             max_bytes = rest;
@@ -91,7 +113,7 @@ impl QueueBytes {
         ranges
     }
 
-    /// Takes a run for each range of [`Self::unmeasured`].
+    /// Takes runs that cover the ranges of [`Self::unmeasured`].
     pub(super) fn set_measured(&mut self, runs: Vec<Run>) {
         for run in runs.into_iter().rev() {
             self.bytes += run.bytes;
