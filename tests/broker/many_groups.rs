@@ -162,9 +162,10 @@ mod as_root {
         (0..250).for_each(|_| assert_eq!(member.recv_and_ack().payload.len(), 3 * PAYLOAD_BYTES));
     }
 
-    /// With this, the gate admits more than fits on the volume.
+    /// With this, the gate admits more than fits on the volume, and routing drops the rest.
     fn absorbing_bursts() -> Start {
-        operator::setup().env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60)
+        let start = operator::setup().env("QUEUE_DISPATCH_LAG_ALLOWED_SECONDS", 60);
+        start.env("STORAGE_EMBEDDED_DROP_WHEN_FULL", true)
     }
 
     /// Publishes messages whose copies take 400 KB, because each record contains the name of its

@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How many bytes of records [`append_all`] builds before it waits for the log. The last record may
 /// exceed this limit.
 const MAX_BUILT_BYTES: usize = 16 << 20;
-/// How long an append waits for disk space if the log cannot free any. The log keeps everything that
-/// is not routed yet, so waiting could be the very reason why no space becomes free.
+/// How long an append that may be given up waits for disk space if the log cannot free any. The log
+/// keeps everything that is not routed yet, so waiting could be the very reason for that.
 const SPACE_WAIT: Duration = Duration::from_secs(5);
 
 static DROP_LOG: Throttle = Throttle::per_minute();
@@ -152,6 +152,11 @@ impl AddressedAppend {
         }
     }
 
+    /// Whether other queues keep all its messages until the record is stored.
+    fn is_still_queued(&self) -> bool {
+        self.copies().iter().all(|copy| copy.source_entry().is_some())
+    }
+
     fn copies(&self) -> &[AddressedCopy] {
         match &self.0 {
             Record::Built(record) => record.copies(),
@@ -208,8 +213,9 @@ pub(crate) struct AppendedRecords<'a> {
     pub(crate) given_up: Vec<&'a AddressedAppend>,
 }
 
-/// Appends all records to the log. Retries while the disk fails, but for only [`SPACE_WAIT`] while
-/// it is full for good. Meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until
+/// Appends all records to the log. Retries while the disk fails or is full. Only copies that are still
+/// in a queue, or that the operator has chosen to drop, are given up after [`SPACE_WAIT`].
+/// Meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until
 /// this returns, the dispatcher must not commit a position past the original messages.
 ///
 /// A record can contain decisions, such as which member of a shared group gets a message. If a
@@ -278,7 +284,11 @@ async fn append_together<'a>(
         if !failed.is_empty() {
             let full_for = lacks_room(log, failed.iter().map(|(append, _)| *append));
             let waited = full_for.map(|full_for| full_for.max(started.elapsed()));
-            if waited.is_some_and(|it| it >= SPACE_WAIT && log.has_failed_to_free_space(it)) {
+            let may_give_up =
+                log.drops_when_full() || failed.iter().all(|(append, _)| append.is_still_queued());
+            if may_give_up
+                && waited.is_some_and(|it| it >= SPACE_WAIT && log.has_failed_to_free_space(it))
+            {
                 given_up.extend(failed.iter().map(|(append, _)| *append));
                 let end = log.end(last.partition);
                 *last = Position { offset: end.offset.saturating_sub(1), ..end };

@@ -38,6 +38,7 @@ struct SlowCopies {
     /// Until then, it refuses all such records.
     full_until: Instant,
     is_full_for_good: bool,
+    drops: bool,
 }
 
 /// Starts a node whose log delays a record if `is_slow` is true for one of its message copies.
@@ -45,7 +46,14 @@ fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     let memory = Memory::new(MemoryConfig::default());
     Node::with_log(memory, config(INBOUND_BUDGET_BYTES), Duration::ZERO, |log| {
         let full_until = Instant::now();
-        Arc::new(SlowCopies { log, delay, is_slow, full_until, is_full_for_good: false })
+        Arc::new(SlowCopies {
+            log,
+            delay,
+            is_slow,
+            full_until,
+            is_full_for_good: false,
+            drops: false,
+        })
     })
 }
 
@@ -80,6 +88,10 @@ impl LocalLog for SlowCopies {
 
     fn has_failed_to_free_space(&self, _: Duration) -> bool {
         self.is_full_for_good
+    }
+
+    fn drops_when_full(&self) -> bool {
+        self.drops
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
@@ -362,13 +374,13 @@ async fn a_backlog_does_not_wait_for_all_offline_members() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_waits_for_disk_space_unless_none_can_be_freed() {
-    for is_full_for_good in [false, true] {
+async fn a_copy_waits_for_disk_space_unless_none_can_be_freed_and_it_may_be_dropped() {
+    for (is_full_for_good, drops) in [(false, true), (true, false), (true, true)] {
         let full_until = Instant::now() + Duration::from_secs(30);
         let memory = Memory::new(MemoryConfig::default());
         let node = Node::with_log(memory, config(INBOUND_BUDGET_BYTES), Duration::ZERO, |log| {
             let (delay, is_slow) = (Duration::ZERO, is_move);
-            Arc::new(SlowCopies { log, delay, is_slow, full_until, is_full_for_good })
+            Arc::new(SlowCopies { log, delay, is_slow, full_until, is_full_for_good, drops })
         });
         let mut member = join_group(&node, b'a').await;
         let mut publisher = node.connect(5, b'p').await;
@@ -376,6 +388,6 @@ async fn a_copy_waits_for_disk_space_unless_none_can_be_freed() {
         publisher.expect(PUBACK).await;
         tokio::time::sleep_until(full_until).await;
         publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 2, 0, b'2']).await;
-        assert_eq!(member.receive().await, if is_full_for_good { b'2' } else { b'1' });
+        assert_eq!(member.receive().await, if is_full_for_good && drops { b'2' } else { b'1' });
     }
 }

@@ -115,6 +115,10 @@ impl LocalLog for EmbeddedLog {
         self.wal.reserve().has_failed_to_free_space(within)
     }
 
+    fn drops_when_full(&self) -> bool {
+        self.engine.settings().drop_when_full
+    }
+
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         assert_eq!(partition, 0, "embedded storage has one partition");
         let opened = self.consumer_buffer.open();

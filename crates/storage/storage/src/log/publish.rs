@@ -93,6 +93,11 @@ pub trait LocalLog: PublishLog {
         true
     }
 
+    /// Whether the operator would rather lose copies than have routing wait for disk space.
+    fn drops_when_full(&self) -> bool {
+        false
+    }
+
     /// Opens the consumer of a partition, which continues after its last commit.
     ///
     /// # Panics
