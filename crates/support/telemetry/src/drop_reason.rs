@@ -62,3 +62,47 @@ pub(super) fn drop_kinds() -> impl Iterator<Item = (DropReason, Direction)> {
     let kinds = |reason| Direction::ALL.map(|direction| (reason, direction));
     DropReason::ALL.into_iter().flat_map(kinds)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::DropReason;
+
+    /// Why a drop keeps the promise of an acknowledgement. Each text begins a row in the manual.
+    const NOT_QUEUED: &str = "It is in no durable queue";
+    const EXPIRY: &str = "It or its session expires";
+    const OWN_LIMIT: &str = "Its queue reaches a limit of its own";
+    const OPERATOR: &str = "An operator removes it";
+    const UNDELIVERABLE: &str = "It cannot be delivered";
+
+    /// A lack of shared room is no ground. Refuse the message before its acknowledgement instead.
+    fn ground(reason: DropReason) -> &'static str {
+        match reason {
+            DropReason::NoSubscribers
+            | DropReason::RateLimits
+            | DropReason::QuotaExceeded
+            | DropReason::InflightWindowExceeded
+            | DropReason::ChannelNotWritable
+            | DropReason::InvalidBridgeTopic
+            | DropReason::InternalError => NOT_QUEUED,
+            DropReason::MessageExpired | DropReason::SessionEnded => EXPIRY,
+            DropReason::QueueLimitExceeded => OWN_LIMIT,
+            DropReason::QueueEmptied | DropReason::Erased | DropReason::NotAuthorized => OPERATOR,
+            DropReason::PacketTooLarge
+            | DropReason::DeliveryFailed
+            | DropReason::StorageDamaged => UNDELIVERABLE,
+        }
+    }
+
+    /// INV-2
+    #[test]
+    fn every_reason_has_one_of_the_grounds_that_the_manual_allows() {
+        let manual = include_str!("../../../../docs/limits.md");
+        for reason in DropReason::ALL {
+            let name = format!("`{}`", reason.text());
+            let rows = manual.lines().filter(|line| line.starts_with("| ") && line.contains(&name));
+            let rows: Vec<&str> = rows.collect();
+            let start = format!("| {}", ground(reason));
+            assert!(rows.len() == 1 && rows[0].starts_with(&start), "{name} is in {rows:?}");
+        }
+    }
+}
