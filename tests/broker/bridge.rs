@@ -291,6 +291,29 @@ fn a_denied_subscription_is_reported() {
     assert!(error.contains("cannot receive messages"), "{error}");
 }
 
+/// INT-6: the other broker denies the subscriptions of the bridge's marker (docs/decisions/056).
+#[test]
+fn a_denied_marker_does_not_disturb_a_bridge() {
+    let (other, mut client) = restricted_broker();
+    client["receiveTopicFilters"] = json!(["ok/in"]);
+    let mut remote = Client::connect(&other, &Connect::v5("remote").user("bridge").password("p"));
+    remote.retain("ok/in", "0");
+    let broker = operator::setup().start();
+    let operator = Operator::login(&broker);
+    let mut local = Client::connect(&broker, &Connect::v5("local"));
+    local.subscribe("ok/in", 1);
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    let saved = operator.post("/api/integration", &integration).ok();
+    for number in 0..10 {
+        assert_eq!(local.recv_and_ack().payload(), number.to_string());
+        remote.retain("ok/in", (number + 1).to_string());
+    }
+    let path = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+    let status = operator.get(&path).ok()["status"].clone();
+    assert!(status["state"] != "RETRYING" && !status.to_string().contains("marker"), "{status}");
+}
+
 /// INT-6: the other broker resends a message until it is acknowledged, so Sluice must not refuse a
 /// message that exceeds the limit for retained messages. Sluice delivers it without retaining it.
 #[test]

@@ -7,10 +7,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use sluice_harness::support::wire::RETAIN;
+use sluice_harness::support::wire::{QOS_0, QOS_1, RETAIN};
 use sluice_harness::support::{Client, Connect, Level, Packet, free_port, parse, prop};
 
 use super::setup::{Site, mosquitto, mosquitto_with};
+
+/// The subscriptions with which the bridge's marker counts to 1 and to 2.
+const FIRST_MARKER: &str = "sluice-marker/1";
+const SECOND_MARKER: &str = "sluice-marker/2";
 
 /// Waits until the retained messages below `t/` are these, written as `name=payload`.
 fn await_retained(site: &Site, client: &mut Client, expected: &str) {
@@ -249,21 +253,23 @@ fn a_rollback_to_a_message_of_the_bridge_does_not_replace_a_newer_received_one()
     }
 }
 
-/// Mosquitto lets the bridge use only its own topics.
-fn a_crash_of_the_other_broker_brings_no_older_value_back(version: u8) {
+/// Mosquitto lets the bridge use only its own topics. `qos` has the flags of the old values.
+fn a_crash_of_the_other_broker_brings_no_older_value_back(version: u8, qos: u8) {
     const NO_LOCAL: u8 = 0x04;
     let (mut site, port) = (Site::start(), free_port());
     let folder = site.broker.folder().to_owned();
     std::fs::write(folder.join("acl"), "topic t/#\ntopic down/#\n").unwrap();
+    let (path, log) = (folder.display(), site.log_settings());
     let settings =
-        format!("acl_file {0}/acl\npersistence true\npersistence_location {0}/", folder.display());
+        format!("acl_file {path}/acl\npersistence true\npersistence_location {path}/\n{log}");
     let mut mosquitto = mosquitto_with(port, &settings);
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     let mut local = site.client("local");
     local.subscribe("#", 1 | NO_LOCAL);
     for topic in ["t/door", "t/alarm", "down/door"] {
-        remote.retain(topic, "open");
+        remote.publish_with(topic, "open", qos | RETAIN, &[]);
     }
+    remote.ping();
     let topics = json!([
         {"pattern": "t/#", "direction": "both"}, {"pattern": "down/#", "direction": "in"},
     ]);
@@ -273,12 +279,18 @@ fn a_crash_of_the_other_broker_brings_no_older_value_back(version: u8) {
     site.await_count("received", 3);
     local.publish("t/ping", "1", 0);
     site.await_count("sent", 1);
+    if version == 5 {
+        site.await_subscribed(FIRST_MARKER, 1);
+    }
     mosquitto.save();
     site.broker.eventually("Mosquitto has saved", |_| folder.join("mosquitto.db").exists());
 
     local.retain("t/door", "closed");
     local.retain("t/alarm", "");
     site.await_count("sent", 3);
+    if version == 5 {
+        site.await_subscribed(SECOND_MARKER, 1);
+    }
     remote.retain("down/door", "closed");
     assert_eq!(local.recv_and_ack().payload(), "closed");
     mosquitto.kill_and_restart();
@@ -293,18 +305,67 @@ fn a_crash_of_the_other_broker_brings_no_older_value_back(version: u8) {
     remote.retain("t/alarm", "open");
     site.resume();
     await_retained(&site, &mut site.client("reader"), "alarm=open door=open");
+
+    // Mosquitto still retains the old value of a topic that the bridge only receives.
+    remote.publish("down/end", "2", 1);
+    while local.recv_and_ack().payload() != "2" {}
+    let mut reader = site.client("last");
+    reader.subscribe("down/door", 0);
+    assert_eq!(reader.recv_and_ack().payload(), "closed");
 }
 
 #[test]
 #[ignore = "needs mosquitto: use `tests/run`"]
 fn a_crash_of_the_other_broker_brings_no_older_value_back_with_mqtt_5() {
-    a_crash_of_the_other_broker_brings_no_older_value_back(5);
+    a_crash_of_the_other_broker_brings_no_older_value_back(5, QOS_1);
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_crash_of_the_other_broker_brings_no_older_value_back_at_qos_0() {
+    a_crash_of_the_other_broker_brings_no_older_value_back(5, QOS_0);
 }
 
 #[test]
 #[ignore = "needs mosquitto: use `tests/run`"]
 fn a_crash_of_the_other_broker_brings_no_older_value_back_with_mqtt_3_1_1() {
-    a_crash_of_the_other_broker_brings_no_older_value_back(4);
+    a_crash_of_the_other_broker_brings_no_older_value_back(4, QOS_1);
+}
+
+/// Nothing has gone back after a pause. After a restart without the session, nothing shows it.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn an_old_value_that_is_set_again_at_qos_0_wins() {
+    for loses_session in [false, true] {
+        let (mut site, port) = (Site::start(), free_port());
+        let mut mosquitto = mosquitto_with(port, &site.log_settings());
+        let mut remote = mosquitto.connect(&Connect::v5("remote"));
+        remote.publish_with("t/door", "open", RETAIN, &[]);
+        remote.ping();
+        site.bridge(port, json!({"topics": [{"pattern": "t/#", "direction": "both"}]}));
+        site.await_subscribed(FIRST_MARKER, 1);
+        let mut local = site.client("local");
+        await_retained(&site, &mut local, "door=open");
+        local.retain("t/door", "closed");
+        site.await_count("sent", 1);
+        site.await_subscribed(SECOND_MARKER, 1);
+        // This follows the echo, so the pause leaves nothing unacknowledged.
+        remote.retain("t/end", "1");
+        await_retained(&site, &mut local, "door=closed end=1");
+
+        site.pause();
+        if loses_session {
+            mosquitto.kill_and_restart();
+            remote = mosquitto.connect(&Connect::v5("remote"));
+            remote.retain("t/end", "1");
+        }
+        remote.publish_with("t/door", "open", RETAIN, &[]);
+        remote.ping();
+        site.resume();
+        for client in [&mut local, &mut remote] {
+            await_retained(&site, client, "door=open end=1");
+        }
+    }
 }
 
 /// Returns the port of a proxy for an MQTT 3.1.1 broker, which behaves as in [`pause_messages`].

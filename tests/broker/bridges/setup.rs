@@ -94,6 +94,21 @@ impl Site {
         self.broker.eventually(&format!("{field} contains {text}"), contains);
     }
 
+    /// The settings with which Mosquitto logs subscriptions for [`Self::await_subscribed`].
+    pub(super) fn log_settings(&self) -> String {
+        format!("log_type subscribe\nlog_dest file {}/remote.log", self.broker.folder().display())
+    }
+
+    /// Waits until an MQTT 5 bridge has subscribed to `filter` this often.
+    pub(super) fn await_subscribed(&self, filter: &str, times: usize) {
+        let file = self.broker.folder().join("remote.log");
+        let is_match = |line: &&str| line.contains(" site-receiver ") && line.ends_with(filter);
+        self.broker.eventually(&format!("the bridge has subscribed to {filter}"), |_| {
+            let log = std::fs::read_to_string(&file).unwrap_or_default();
+            log.lines().filter(is_match).count() >= times
+        });
+    }
+
     pub(super) fn pause(&self) {
         self.operator.post(&format!("{}/pause", self.path), &json!({})).ok();
         self.await_text("state", "PAUSED");

@@ -1,9 +1,11 @@
 //! Remembers which retained values the other broker of a bridge has had (docs/decisions/056).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 use parking_lot::Mutex;
+use sluice_mqtt::QoS;
+use tokio::sync::Notify;
 
 /// Further topics are not remembered.
 const MAX_TOPICS: usize = 100_000;
@@ -16,6 +18,7 @@ const MAX_REPLACED: usize = 100_000;
 pub struct CrossedValues {
     hasher: RandomState,
     hashes: Mutex<Hashes>,
+    has_replaced: Notify,
 }
 
 /// The hash of a value includes its topic.
@@ -25,9 +28,24 @@ struct Hashes {
     address: usize,
     /// The last value for each topic.
     last: HashMap<u64, u64>,
-    /// Earlier values, in two generations.
-    replaced: HashSet<u64>,
-    replaced_earlier: HashSet<u64>,
+    /// Earlier values, in two generations, with the marker at the time of their replacement.
+    replaced: HashMap<u64, u32>,
+    replaced_earlier: HashMap<u64, u32>,
+    /// The old value that the other broker retains instead of a topic's last one.
+    revived: HashMap<u64, u64>,
+    /// The newest marker that the other broker may have, and the newest that it has acknowledged.
+    marker: u32,
+    confirmed_marker: u32,
+    remote: RemoteState,
+}
+
+/// What the marker has shown at the start of the current connection.
+#[derive(Clone, Copy, Debug, Default)]
+enum RemoteState {
+    #[default]
+    Unknown,
+    Current,
+    ReturnedTo(u32),
 }
 
 impl CrossedValues {
@@ -42,14 +60,16 @@ impl CrossedValues {
         if hashes.last.len() == MAX_TOPICS && !hashes.last.contains_key(&topic) {
             return false;
         }
-        let Some(previous) = hashes.last.insert(topic, value) else { return false };
-        if previous != value {
+        let (previous, marker) = (hashes.last.insert(topic, value), hashes.marker);
+        let revived = hashes.revived.remove(&topic);
+        for old in [previous, revived].into_iter().flatten().filter(|old| *old != value) {
             if hashes.replaced.len() == MAX_REPLACED {
                 hashes.replaced_earlier = std::mem::take(&mut hashes.replaced);
             }
-            hashes.replaced.insert(previous);
+            hashes.replaced.insert(old, marker);
+            self.has_replaced.notify_one();
         }
-        previous == value
+        previous == Some(value)
     }
 
     pub(crate) fn is_deleted(&self, topic: &str) -> bool {
@@ -57,24 +77,69 @@ impl CrossedValues {
         self.hashes.lock().last.get(&topic) == Some(&deletion)
     }
 
-    /// Whether the topic has had this value, and another one since.
-    pub(crate) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
+    /// Whether the other broker replays this value because it has lost the one that replaced it.
+    /// The value then stays old until the topic gets another message.
+    pub(crate) fn detect_old(&self, topic: &str, payload: &[u8], qos: QoS) -> bool {
         let (topic, value) = self.keys(topic, payload);
-        let hashes = self.hashes.lock();
-        hashes.last.get(&topic) != Some(&value)
-            && (hashes.replaced.contains(&value) || hashes.replaced_earlier.contains(&value))
+        let mut hashes = self.hashes.lock();
+        if hashes.last.get(&topic).is_none_or(|last| *last == value) {
+            return false;
+        }
+        let replaced_at = hashes.replaced.get(&value).or(hashes.replaced_earlier.get(&value));
+        let is_revived = hashes.revived.get(&topic) == Some(&value);
+        let is_old = match hashes.remote {
+            RemoteState::ReturnedTo(marker) => {
+                is_revived || replaced_at.is_some_and(|at| *at >= marker)
+            }
+            RemoteState::Current => is_revived,
+            // If a client had set this value again, the session's queue would have brought it.
+            RemoteState::Unknown => replaced_at.is_some() && qos != QoS::AtMostOnce,
+        };
+        if is_old {
+            hashes.revived.insert(topic, value);
+        }
+        is_old
+    }
+
+    /// Call this on each connection before the replay, with the marker that its session has.
+    pub(crate) fn compare_marker(&self, found: Option<u32>) {
+        let mut hashes = self.hashes.lock();
+        // After a start of Sluice, the count continues.
+        hashes.marker = hashes.marker.max(found.unwrap_or(0));
+        hashes.remote = match found {
+            Some(marker) if marker < hashes.confirmed_marker => RemoteState::ReturnedTo(marker),
+            Some(_) => RemoteState::Current,
+            None => RemoteState::Unknown,
+        };
+    }
+
+    /// Call this before sending the marker. A snapshot that has it also has all replacements so far.
+    pub(crate) fn next_marker(&self) -> u32 {
+        let mut hashes = self.hashes.lock();
+        hashes.marker += 1;
+        hashes.marker
+    }
+
+    pub(crate) fn confirm_marker(&self, marker: u32) {
+        self.hashes.lock().confirmed_marker = marker;
+    }
+
+    /// Returns at once if a value has been replaced since the last call.
+    pub(crate) async fn wait_for_replacement(&self) {
+        self.has_replaced.notified().await;
     }
 
     /// Call this if the bridge may have missed a message, which could have set a value again.
     pub(crate) fn forget_replaced(&self) {
         let mut hashes = self.hashes.lock();
-        hashes.replaced = HashSet::new();
-        hashes.replaced_earlier = HashSet::new();
+        hashes.replaced = HashMap::new();
+        hashes.replaced_earlier = HashMap::new();
+        hashes.revived = HashMap::new();
     }
 
     pub(crate) fn forget_all(&self) {
-        self.forget_replaced();
-        self.hashes.lock().last = HashMap::new();
+        let mut hashes = self.hashes.lock();
+        *hashes = Hashes { address: hashes.address, marker: hashes.marker, ..Hashes::default() };
     }
 
     /// Another address may lead to another broker.
@@ -95,9 +160,11 @@ mod tests {
         let values = CrossedValues::default();
         let repeats = ["on", "on", "off"].map(|value| values.record("t", value.as_bytes()));
         assert_eq!(repeats, [false, true, false]);
-        let replaced = || ["on", "off", "new"].map(|it| values.is_replaced("t", it.as_bytes()));
+        let is_old = |payload: &str| values.detect_old("t", payload.as_bytes(), QoS::AtLeastOnce);
+        let replaced = || ["on", "off", "new"].map(is_old);
         assert_eq!(replaced(), [true, false, false]);
-        assert!(!values.is_replaced("other", b"on"));
+        assert!(!values.detect_old("t", b"on", QoS::AtMostOnce));
+        assert!(!values.detect_old("other", b"on", QoS::AtLeastOnce));
         values.record("t", b"on");
         assert_eq!(replaced(), [false, true, false]);
         values.record("t", b"");
@@ -105,5 +172,24 @@ mod tests {
         assert_eq!(replaced(), [true, true, false]);
         values.set_address(1);
         assert_eq!(replaced(), [false; 3]);
+    }
+
+    #[test]
+    fn a_value_is_old_if_the_marker_has_returned_to_before_its_replacement() {
+        let values = CrossedValues::default();
+        for payload in ["a", "b", "c"] {
+            values.record("t", payload.as_bytes());
+            values.confirm_marker(values.next_marker());
+        }
+        let old_at = |marker: u32| {
+            values.compare_marker(Some(marker));
+            ["a", "b", "c"].map(|it| values.detect_old("t", it.as_bytes(), QoS::AtMostOnce))
+        };
+        assert_eq!(old_at(3), [false; 3]);
+        assert_eq!(old_at(2), [false, true, false]);
+        assert_eq!(old_at(3), [false, true, false], "the other broker still retains it");
+        values.record("t", b"c");
+        assert_eq!(old_at(3), [false; 3]);
+        assert_eq!(old_at(1), [true, true, false]);
     }
 }

@@ -7,7 +7,7 @@
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
 //! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `lookup`, `questions` | the work after each connect |
-//! | `replay`, `requests`, `echoes`, `replacements` | the retained messages that the other broker sends then |
+//! | `replay`, `requests`, `echoes`, `marker`, `replacements` | the retained messages that the other broker sends then |
 
 mod check;
 mod connection;
@@ -18,6 +18,7 @@ mod echoes;
 mod error;
 mod inbound;
 mod lookup;
+mod marker;
 mod notices;
 mod outage;
 mod overlaps;

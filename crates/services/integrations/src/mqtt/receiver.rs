@@ -13,6 +13,7 @@ use sluice_mqtt::{PacketId, QoS, ReasonCode};
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::Mutex;
 
+use super::connection::Connection;
 use super::conversion::Converter;
 use super::crossings::Crossings;
 use super::echoes::Echoes;
@@ -124,17 +125,10 @@ impl Receiver {
         let may_replay = !previous.was_overloaded;
         // Only the reading side ends this function, so that it can finish storing its messages.
         let subscribe = async {
-            let subscribed = self.subscriber.run(
-                &connection,
-                inbox,
-                removed_filters,
-                replay,
-                values,
-                may_replay,
-            );
-            match subscribed.await {
-                Ok(()) => link.replacements.end(),
-                Err(error) => connection.fail(error),
+            if let Err(error) =
+                self.subscribe(&connection, &link, removed_filters, may_replay).await
+            {
+                connection.fail(error);
             }
             std::future::pending().await
         };
@@ -153,6 +147,27 @@ impl Receiver {
         }
         connection.fail(error.clone());
         self.subscriber.explain(&error)
+    }
+
+    async fn subscribe(
+        &self,
+        connection: &Connection,
+        link: &Link<'_>,
+        removed_filters: &[String],
+        may_replay: bool,
+    ) -> Result<(), BridgeError> {
+        let (subscriber, inbox, replay) = (&self.subscriber, link.inbox, &link.replay);
+        let started_ms = clock::wall_ms();
+        subscriber.start(connection, inbox, replay, &link.values, may_replay).await?;
+        let finish = async {
+            subscriber
+                .finish(connection, inbox, removed_filters, replay, started_ms, may_replay)
+                .await?;
+            link.replacements.end();
+            Ok::<(), BridgeError>(())
+        };
+        tokio::try_join!(subscriber.keep_marker(connection, &link.values), finish)?;
+        Ok(())
     }
 
     async fn read(
@@ -268,10 +283,8 @@ impl Receiver {
         unstored: &[ReceivedMessage],
     ) -> Converted {
         let is_syncing = !link.replacements.has_ended();
-        // If a client had set this value again, the session's queue would have brought it.
         let is_rolled_back = origin == Origin::PromptReplay
-            && publish.qos != QoS::AtMostOnce
-            && link.values.is_replaced(publish.topic, publish.payload);
+            && link.values.detect_old(publish.topic, publish.payload, publish.qos);
         if (self.record_retained(publish) && is_syncing) || is_rolled_back {
             self.correct(publish, link);
             return Ok(None);

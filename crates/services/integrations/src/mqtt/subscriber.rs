@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, Terms};
 use super::error::BridgeError;
+use super::marker::Marker;
 use super::notices::{Notices, Subject};
 use super::overlaps;
 use super::remote::RemoteBroker;
@@ -37,6 +38,7 @@ pub(super) struct Subscriber {
     topics: Arc<Topics>,
     subscriptions: Vec<Route>,
     sync: Option<Arc<RetainedSync>>,
+    marker: Marker,
     notices: Arc<Notices>,
     /// Whether the other broker's session is known to have all subscriptions.
     is_subscribed: AtomicBool,
@@ -53,36 +55,36 @@ impl Subscriber {
             broker: Arc::clone(broker),
             topics: Arc::clone(topics),
             subscriptions: overlaps::subscriptions(topics.received()),
+            // Cloud services allow only a few subscriptions.
+            marker: Marker::new(sync.is_some() && broker.service() == Service::Other),
             sync,
             notices: Arc::clone(notices),
             is_subscribed: AtomicBool::new(false),
         }
     }
 
-    /// Subscribes, and makes the retained messages equal. Unless it `may_replay`, asks for retained
-    /// messages only if a subscription is new.
-    pub(super) async fn run(
+    /// Subscribes. Unless it `may_replay`, asks for retained messages only if a subscription is new.
+    pub(super) async fn start(
         &self,
         connection: &Connection,
         inbox: &dyn Inbox,
-        removed_filters: &[String],
         replay: &Replay,
         values: &CrossedValues,
         may_replay: bool,
     ) -> Result<(), BridgeError> {
         let terms = connection.terms();
         self.update_notices(terms);
-        let sync = self.sync.as_deref().filter(|_| may_replay);
-        let started_ms = clock::wall_ms();
         self.is_subscribed.fetch_and(terms.session_present, Ordering::Relaxed);
         let was_subscribed = self.is_subscribed.load(Ordering::Relaxed);
         if was_subscribed {
             inbox.subscribed();
         }
-        if !replay.drain(connection).await? {
+        let marker = self.marker.take(connection).await?;
+        values.compare_marker(marker);
+        if !replay.drain(connection).await? && marker.is_none() {
             values.forget_replaced();
         }
-        let mut refused = if sync.is_some() {
+        let mut refused = if self.sync.is_some() && may_replay {
             self.subscribe_with_replay(connection, inbox, replay).await?
         } else if was_subscribed {
             Vec::new()
@@ -101,12 +103,35 @@ impl Subscriber {
         }
         self.is_subscribed.store(true, Ordering::Relaxed);
         inbox.subscribed();
+        Ok(())
+    }
+
+    /// Call this after [`Self::start`], so that the marker never takes the place of a subscription.
+    pub(super) async fn keep_marker(
+        &self,
+        connection: &Connection,
+        values: &CrossedValues,
+    ) -> Result<(), BridgeError> {
+        self.marker.keep(connection, values).await
+    }
+
+    /// Removes old subscriptions, and makes the retained messages from before `started_ms` equal.
+    pub(super) async fn finish(
+        &self,
+        connection: &Connection,
+        inbox: &dyn Inbox,
+        removed_filters: &[String],
+        replay: &Replay,
+        started_ms: u64,
+        may_replay: bool,
+    ) -> Result<(), BridgeError> {
+        let terms = connection.terms();
         // Keep the old subscriptions until the new ones are accepted, because they may overlap.
         if terms.may_have_resumed() {
             let included = self.unneeded(self.topics.received());
             unsubscribe(connection, &[removed_filters, included.as_slice()].concat()).await?;
         }
-        if let Some(sync) = sync {
+        if let Some(sync) = self.sync.as_deref().filter(|_| may_replay) {
             let is_complete = self.complete_replay(connection, inbox, sync, replay).await?;
             let absence = match (is_complete, terms.session_present) {
                 (false, _) => Absence::Unknown,
