@@ -5,7 +5,7 @@ use std::iter::repeat_with;
 use serde_json::{Value, json};
 use sluice_harness::operator::Operator;
 use sluice_harness::support::wire::{QOS_1, RETAIN};
-use sluice_harness::support::{Client, Connect, free_port};
+use sluice_harness::support::{Broker, Client, Connect, free_port};
 
 use super::setup::{Site, mosquitto, mosquitto_with};
 
@@ -78,6 +78,40 @@ fn a_bridge_sends_only_the_retained_messages_that_differ() {
         local.publish("up/end", "end", 1);
         assert_eq!(until_end(&mut remote), [""; 0], "{version}");
     }
+}
+
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn a_live_message_directly_after_the_replay_is_received() {
+    let (mut site, port) = (Site::start(), free_port());
+    let mosquitto = mosquitto_with(port, &site.log_settings());
+    let mut remote = mosquitto.connect(&Connect::v5("remote"));
+    let mut local = site.client("local");
+    local.retain("down/door", "OPEN");
+    local.subscribe("down/#", 1 | NO_RETAINED_MESSAGES);
+    site.bridge(port, json!({"receiveTopicFilters": ["down/#"]}));
+    site.await_subscribed("down/#", 2);
+    remote.retain("down/door", "OPEN");
+    remote.publish("down/end", "end", 1);
+    assert_eq!(until_end(&mut local), ["down/door=OPEN"]);
+}
+
+/// Unlike Mosquitto, Sluice can send its retained messages after the answers to later packets.
+#[test]
+fn unchanged_retained_messages_of_another_sluice_are_not_received_again() {
+    let (other, mut site) = (Broker::start(), Site::start());
+    let mut remote = Client::connect(&other, &Connect::v5("remote"));
+    remote.publish_with("down/door", "OPEN", RETAIN, &[]);
+    let mut local = site.client("local");
+    local.subscribe("#", 1);
+    site.bridge(other.address().port(), json!({"receiveTopicFilters": ["down/#", "last"]}));
+    assert_eq!(local.recv_and_ack().payload(), "OPEN");
+    site.pause();
+    // This is replayed last.
+    remote.publish_with("last", "end", RETAIN, &[]);
+    remote.ping();
+    site.resume();
+    assert_eq!(until_end(&mut local), [""; 0]);
 }
 
 fn unchanged_retained_messages_are_not_received_again(version: u8) {

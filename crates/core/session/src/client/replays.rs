@@ -22,6 +22,8 @@ struct PendingReplays {
 
 pub(crate) struct ReplayRequest {
     pub(crate) filter: TopicFilter,
+    /// It outlasts a change of the subscription, so a client can recognize a late replay.
+    pub(crate) subscription_id: Option<u32>,
     /// Shared by the filters of one SUBSCRIBE.
     pub(crate) sender: Arc<RetainedSender>,
     /// The replay must include every retained message below this position.

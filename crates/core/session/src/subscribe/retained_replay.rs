@@ -78,8 +78,13 @@ impl Replayer {
     ) {
         let since = self.router.local().map_or(stored, |local| local.log.end(0)).offset;
         let sender = Arc::new(sender);
-        let request = |filter| ReplayRequest { filter, sender: Arc::clone(&sender), since };
-        if conn.replays.add(filters.into_iter().map(request)) {
+        let request = |filter: TopicFilter| {
+            let entry = self.subscriptions.get(handle_id, &filter);
+            let subscription_id = entry.and_then(|entry| entry.options.subscription_id);
+            ReplayRequest { filter, subscription_id, sender: Arc::clone(&sender), since }
+        };
+        let requests: Vec<_> = filters.into_iter().map(request).collect();
+        if conn.replays.add(requests.into_iter()) {
             // A replay task is already running, and will also handle these filters.
             return;
         }
@@ -163,11 +168,13 @@ impl ReplayTask {
     async fn send_broker_state(&self, request: &ReplayRequest) {
         let filter = &request.filter;
         let state = self.shared.system_topics.state(filter.plain());
-        let Some(options) = self.subscription(filter).filter(|_| !state.is_empty()) else { return };
+        if state.is_empty() || self.subscription(filter).is_none() {
+            return;
+        }
         let delivery = Delivery { qos: QoS::AtMostOnce, retain: true };
         let copies: Vec<RetainedCopy> =
             state.into_iter().map(|message| (message, delivery)).collect();
-        let subscription_ids: Vec<u32> = options.subscription_id.into_iter().collect();
+        let subscription_ids: Vec<u32> = request.subscription_id.into_iter().collect();
         self.send(request, &copies, &subscription_ids).await;
     }
 
@@ -215,7 +222,7 @@ impl ReplayTask {
         copies.truncate(allowed);
         let is_queued =
             |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
-        let subscription_ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
+        let subscription_ids: Arc<[u32]> = request.subscription_id.into_iter().collect();
         while !copies.is_empty() {
             let count = self.shared.quotas.admit_copies(&self.conn, copies.iter().map(size)).await;
             let (queued, unqueued): (Vec<RetainedCopy>, Vec<RetainedCopy>) =

@@ -5,7 +5,7 @@
 //! | `remote`, `service`, `topics`, `conversion`, `inbound` | the settings, and their effect on one message |
 //! | `connection`, `reader` | one connection |
 //! | `sender`, `session`, `pacer`, `outage`, `denials` | sending |
-//! | `receiver`, `subscriber`, `overlaps`, `crossings` | receiving, on the sender's connection or on a second one |
+//! | `receiver`, `subscriber`, `overlaps`, `identifiers`, `crossings` | receiving, on the sender's connection or on a second one |
 //! | `upkeep`, `state`, `retained`, `lookup`, `questions` | the work after each connect |
 //! | `replay`, `requests`, `echoes`, `marker`, `replacements` | the retained messages that the other broker sends then |
 
@@ -16,6 +16,7 @@ mod crossings;
 mod denials;
 mod echoes;
 mod error;
+mod identifiers;
 mod inbound;
 mod lookup;
 mod marker;

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use sluice_mqtt::codec::Publish;
 use sluice_mqtt::{QoS, covers, overlap};
 
+use super::identifiers::route_ids;
 use super::topics::Route;
 
 /// Further copies of one message count as a new message.
@@ -61,7 +62,7 @@ impl Copies {
     /// Call this for each message in order. A copy with a higher QoS is not needless, because the
     /// subscribers would miss its guarantees.
     pub(super) fn is_needless(&self, publish: &Publish<'_>) -> bool {
-        let ids = &publish.subscription_ids;
+        let ids = route_ids(publish);
         if ids.is_empty() {
             return false;
         }
@@ -73,10 +74,10 @@ impl Copies {
             && last.ids.len() + ids.len() <= MAX_IDS
             && !ids.iter().any(|id| last.ids.contains(id))
         {
-            last.ids.extend_from_slice(ids);
+            last.ids.extend(ids);
             return true;
         }
-        *last = Some(LastMessage { hash, qos: publish.qos, ids: ids.clone() });
+        *last = Some(LastMessage { hash, qos: publish.qos, ids });
         false
     }
 }

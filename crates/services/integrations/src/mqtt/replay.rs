@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::connection::Connection;
 use super::error::BridgeError;
+use super::identifiers::is_marked_live;
 use super::requests::Requests;
 
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
@@ -109,10 +110,12 @@ impl Replay {
         let previous = if has_room { received.topics.insert(key, payload_hash) } else { None };
         let is_new = has_room && previous.is_none();
         received.messages = received.messages.saturating_add((is_new || is_acknowledged).into());
+        let may_be_answer = !is_marked_live(publish);
         // No broker retains an empty message.
-        let is_answer =
-            received.requests.is_answer(publish.topic, key) && !publish.payload.is_empty();
-        let is_witness = received.record_witness(publish, payload_hash);
+        let is_answer = may_be_answer
+            && received.requests.is_answer(publish.topic, key)
+            && !publish.payload.is_empty();
+        let is_witness = received.record_witness(publish, payload_hash) && may_be_answer;
         if is_witness || (is_answer && previous == Some(payload_hash)) {
             return Origin::Repeat;
         }

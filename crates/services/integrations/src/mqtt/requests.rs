@@ -1,7 +1,8 @@
 //! Tells the retained messages that answer a SUBSCRIBE from those that a client has just published.
 //!
 //! Both have the RETAIN flag. But after its SUBACK, each filter brings one message for each topic,
-//! so only the first ones are answers, and only for a short time.
+//! so only the first ones are answers, and only for a short time. MQTT 5 also
+//! [marks most live messages](super::identifiers).
 
 use std::collections::HashMap;
 use std::time::Duration;

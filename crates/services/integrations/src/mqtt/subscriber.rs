@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, Terms};
 use super::error::BridgeError;
+use super::identifiers::identifier;
 use super::marker::Marker;
 use super::notices::{Notices, Subject};
 use super::overlaps;
@@ -267,6 +268,12 @@ impl Subscriber {
         let refused = request(connection, routes, max_qos, retain_handling, replay).await?;
         if let Some(replay) = replay {
             replay.await_prompt(connection).await?;
+            if terms.has_subscription_ids && self.broker.service() == Service::Other {
+                // From now on, live messages have another identifier than late retained ones.
+                let mut accepted = routes.to_vec();
+                accepted.retain(|route| refused.iter().all(|it| it.route.filter != route.filter));
+                request(connection, &accepted, max_qos, RetainHandling::DoNotSend, None).await?;
+            }
         }
         Ok(refused)
     }
@@ -350,7 +357,8 @@ pub(super) async fn request<'a>(
         options: SubscriptionOptions {
             retain_as_published: true,
             retain_handling,
-            subscription_id: route.id.filter(|_| connection.terms().has_subscription_ids),
+            subscription_id: identifier(route, retain_handling)
+                .filter(|_| connection.terms().has_subscription_ids),
             ..SubscriptionOptions::v3(route.qos.min(max_qos))
         },
     };

@@ -112,7 +112,7 @@ pub(super) struct Route {
     rename: Rename,
     /// The setting that defines the route.
     pub(super) field: &'static str,
-    /// The Subscription Identifier, if the bridge subscribes to another filter that overlaps.
+    /// A part of the Subscription Identifier, if the bridge subscribes to another filter that overlaps.
     pub(super) id: Option<u32>,
 }
 
