@@ -13,8 +13,12 @@ use sluice_cluster_control::Address;
 use sluice_cluster_services::{LogId, NewRecord};
 use sluice_mqtt::{ClientId, Delivery};
 use sluice_storage::{Incarnation, LogOffset, Policy};
+use sluice_telemetry::{clock, running_time};
 
 use crate::codec::{self, StoredMessage};
+
+/// How far the time of a record may be ahead of the time for expiry.
+const MAX_LEAD_MS: u64 = 60 * 60 * 1000;
 
 /// The limits of a DEVICE queue. Records carry them, so that owners with different settings agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,10 +31,19 @@ pub struct Limits {
     pub ttl_ms: u64,
 }
 
+impl Limits {
+    /// The time for a new record. Explain shows it, so it is normally the wall clock's. But a queue
+    /// that overflows also expires its entries by it, so it stays close to the running time.
+    pub(crate) fn record_time_ms(&self) -> u64 {
+        let latest_ms = running_time::expiry_ms(self.ttl_ms).saturating_add(MAX_LEAD_MS);
+        clock::wall_ms().min(latest_ms)
+    }
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub writer: Address,
-    /// The writer's wall clock or, in a record that expires entries, its time for expiry.
+    /// [`Limits::record_time_ms`] or, in a request to expire entries, the writer's time for expiry.
     pub now_ms: u64,
     /// The writer had applied the control log up to here.
     pub control: LogOffset,
@@ -132,7 +145,7 @@ impl AppendRecord {
 
     /// `control` is at least the control position at which the last message was matched.
     pub fn finish(self, writer: Address, control: LogOffset, limits: Limits) -> NewRecord {
-        let now_ms = sluice_telemetry::clock::wall_ms();
+        let now_ms = limits.record_time_ms();
         Header { writer, now_ms, control, limits, content: Content::Copies }.with_body(&self.body)
     }
 }

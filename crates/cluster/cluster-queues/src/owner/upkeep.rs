@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sluice_cluster_control::{Assignment, Progress};
 use sluice_storage::{NearlyFull, StorageError, without_part};
-use sluice_telemetry::{FullQueue, clock, running_time};
+use sluice_telemetry::{FullQueue, running_time};
 use tokio::time::{sleep, timeout};
 
 use super::memory::SizeReporter;
@@ -60,7 +60,7 @@ pub(super) async fn tick(
         assignment.report(Progress {
             stored_bytes,
             largest_queue_bytes: largest.bytes,
-            ..lag(applied)
+            ..lag(applied, owner.node.requests.settings().get().limits.record_time_ms())
         });
         reporter.tick(owner, &index, largest.messages);
         usage.tick(owner, &index)?;
@@ -80,9 +80,9 @@ fn report_nearly_full(owner: &Owner, state: &Partition, largest: Size) {
     owner.node.nearly_full.lock().insert(owner.log.partition, found);
 }
 
-fn lag(applied: Applied) -> Progress {
+fn lag(applied: Applied, now_ms: u64) -> Progress {
     let Applied { lag_records, bytes, records, written_ms, .. } = applied;
-    let lag_ms = if lag_records > 0 { clock::wall_ms().saturating_sub(written_ms) } else { 0 };
+    let lag_ms = if lag_records > 0 { now_ms.saturating_sub(written_ms) } else { 0 };
     let lag_bytes = lag_records * (bytes / records.max(1));
     Progress { lag_records, lag_bytes, lag_ms, ..Progress::default() }
 }

@@ -16,7 +16,6 @@ use sluice_cluster_control::{Control, Watched};
 use sluice_cluster_services::{LogWriter, Topic, WriteError, write};
 use sluice_limits::Adjustable;
 use sluice_storage::{AppendOutcome, MessageRef, OwnLimits, Position, StorageError, TenantStorage};
-use sluice_telemetry::clock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -319,11 +318,12 @@ impl LaneWriter {
 
     async fn write_all(&self, writer: &dyn LogWriter) -> Result<(), WriteError> {
         let Inner { control, settings, .. } = &*self.requests.0;
+        let limits = settings.get().limits;
         let header = |new: &Unstored| Header {
             writer: control.address(),
-            now_ms: new.now_ms.unwrap_or_else(clock::wall_ms),
+            now_ms: new.now_ms.unwrap_or_else(|| limits.record_time_ms()),
             control: control.position(),
-            limits: settings.get().limits,
+            limits,
             content: Content::Requests { serial: new.serial },
         };
         let records: Vec<_> =

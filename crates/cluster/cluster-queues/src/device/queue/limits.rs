@@ -59,9 +59,7 @@ impl Queue {
         if !self.entries.size().exceeds(limit) || !self.counted_size().exceeds(limit) {
             return;
         }
-        // This record has a wall-clock time, which does not decide about the queue's time to live.
-        // Messages with that lifetime are dropped in the order of their expiry anyway.
-        self.expire_short_lived(name, fx.limits().ttl_ms, fx);
+        self.expire(name, fx);
         let (mut size, mut seqs) = (self.counted_size(), Vec::new());
         for entry in self.entries.starting_at(self.sent_below).filter(|entry| !entry.has_pubrec) {
             if !size.exceeds(limit) {
@@ -103,13 +101,8 @@ impl Queue {
         self.trimmed.extend(seqs);
     }
 
+    /// Leaves entries that may have been sent to the connection, which must finish their exchange.
     pub(in crate::device) fn expire(&mut self, name: &str, fx: &mut Effects<'_>) {
-        self.expire_short_lived(name, u64::MAX, fx);
-    }
-
-    /// Drops the expired entries whose lifetime is below `limit_ms`. Leaves those that may have been
-    /// sent to the connection, which must finish their exchange.
-    fn expire_short_lived(&mut self, name: &str, limit_ms: u64, fx: &mut Effects<'_>) {
         /// How soon expired entries that had to stay are checked again.
         const RECHECK_MS: u64 = 60 * 60 * 1000;
         let now_ms = fx.now_ms();
@@ -118,10 +111,8 @@ impl Queue {
         }
         let (mut due_ms, mut seqs) = (u64::MAX, Vec::new());
         for entry in self.entries.starting_at(self.sent_below) {
-            let info = fx.payloads().info(entry.payload);
-            let is_exempt = info.expires_at_ms.saturating_sub(info.received_ms) >= limit_ms;
-            match info.expires_at_ms {
-                later if later > now_ms || is_exempt => due_ms = due_ms.min(later),
+            match fx.payloads().info(entry.payload).expires_at_ms {
+                later if later > now_ms => due_ms = due_ms.min(later),
                 _ if !self.may_be_sent(entry) => seqs.push(entry.seq),
                 // The connection's `Close` may soon show that the entry was not sent.
                 _ if self.reader.is_some() => due_ms = now_ms,
