@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::slice;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 use sluice_harness::operator::{self, Operator, PASSWORD};
@@ -257,6 +257,22 @@ fn a_crash_after_an_upgrade_loses_nothing() {
         let mut broker = settings(&clock, &data).env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
         broker.kill_and_restart();
         check_release(&broker, &archive);
+    }
+}
+
+/// SES-5: earlier releases have not recorded their running time.
+#[test]
+#[ignore = "needs xz, and the features cluster and databases: use `tests/run`"]
+fn a_wrong_clock_at_an_upgrade_ends_no_session() {
+    let clock = fixture_clock(400 * 24 * 3600);
+    let recorded = UNIX_EPOCH + Duration::from_secs(FIXTURE_DATE_S.unsigned_abs());
+    for archive in release_files("stopped.tar.xz") {
+        let data = unpack(&archive);
+        for file in fs::read_dir(data.path().join("log")).unwrap() {
+            fs::File::open(file.unwrap().path()).unwrap().set_modified(recorded).unwrap();
+        }
+        let broker = settings(&clock, &data).start();
+        assert!(Client::connect(&broker, &v3_client()).session_present, "{archive:?}");
     }
 }
 

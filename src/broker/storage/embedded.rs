@@ -1,8 +1,10 @@
 //! The storage engine of a single node: one data folder.
 
+use std::fs;
 use std::future::pending;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{MeasuredStorage, disk};
@@ -11,6 +13,7 @@ use sluice_server::monitoring::{Archive, DropFile, DropStore};
 use sluice_server::problems::STORED_RECORDS;
 use sluice_storage::{EventLog, Stores};
 use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, SyncMode};
+use sluice_telemetry::running_time;
 
 use super::engine::{Engine, EngineLimits, EngineServices, StoredData, blocking};
 use crate::config::Config;
@@ -57,10 +60,18 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
         }
         settings.history_min_free_bytes =
             settings.history_min_free_bytes.max(2 * embedded.min_free_bytes);
+        last_write_ms(&embedded.path).inspect(|at_ms| running_time::assume_last_run(*at_ms));
         Embedded::open(&embedded.path, settings)
     };
     let (embedded, stores) = blocking(open).await?;
     Ok((Box::new(embedded), stores))
+}
+
+/// When the log in this data folder was last changed.
+fn last_write_ms(folder: &Path) -> Option<u64> {
+    let files = fs::read_dir(folder.join("log")).ok()?;
+    let newest = files.filter_map(|file| file.ok()?.metadata().ok()?.modified().ok()).max()?;
+    newest.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
 }
 
 impl Engine for Embedded {

@@ -20,7 +20,8 @@ static STATE: RwLock<State> = RwLock::new(State::Untracked);
 
 enum State {
     Untracked,
-    Loading,
+    /// With the reading of the wall clock at which Sluice last ran, if that is known.
+    Loading(Option<u64>),
     Running(Timeline),
 }
 
@@ -36,7 +37,14 @@ pub struct Record {
 
 /// From now on, no lifetime ends before [`start`] is called.
 pub fn track() {
-    *STATE.write() = State::Loading;
+    *STATE.write() = State::Loading(None);
+}
+
+/// Takes the place of a record, for data that has none.
+pub fn assume_last_run(wall_ms: u64) {
+    if let State::Loading(last_run_ms) = &mut *STATE.write() {
+        *last_run_ms = Some(wall_ms);
+    }
 }
 
 /// Before [`start`], continues the timeline of the record. Afterwards, the record comes from a
@@ -45,7 +53,7 @@ pub fn observe(record: &Record) {
     let (mut state, now_ms) = (STATE.write(), steady_ms());
     match &mut *state {
         State::Untracked => {}
-        State::Loading => {
+        State::Loading(_) => {
             let mut timeline = Timeline::resumed(&record.stretches, signed(now_ms));
             timeline.note(signed(now_ms), signed(to_wall(now_ms)));
             *state = State::Running(timeline);
@@ -58,10 +66,9 @@ pub fn observe(record: &Record) {
 
 /// Call this once the stored record has been [observed](observe), if there is one.
 pub fn start() {
-    let is_new = matches!(*STATE.read(), State::Loading);
-    if is_new {
-        observe(&Record { wall_ms: wall_ms(), stretches: Vec::new() });
-    }
+    let State::Loading(last_run_ms) = *STATE.read() else { return };
+    let stretches = Vec::from_iter(last_run_ms.map(|reading_ms| (0, signed(reading_ms))));
+    observe(&Record { wall_ms: wall_ms(), stretches });
 }
 
 /// Notes the present reading of the wall clock. Returns the record to store, once it has started.
@@ -78,7 +85,7 @@ pub fn update() -> Option<Record> {
 pub fn expiry_ms(lifetime_ms: u64) -> u64 {
     match &*STATE.read() {
         State::Untracked => wall_ms(),
-        State::Loading => 0,
+        State::Loading(_) => 0,
         State::Running(timeline) => {
             // The clock may have been set back since the last update.
             unsigned(timeline.expiry(signed(steady_ms()), signed(lifetime_ms))).min(wall_ms())
@@ -91,7 +98,7 @@ pub fn expiry_ms(lifetime_ms: u64) -> u64 {
 pub fn counted_since_ms(reading_ms: u64) -> u64 {
     match &*STATE.read() {
         State::Untracked => to_steady(reading_ms),
-        State::Loading => steady_ms(),
+        State::Loading(_) => steady_ms(),
         State::Running(timeline) => unsigned(timeline.time_of(signed(reading_ms))).min(steady_ms()),
     }
 }
