@@ -66,6 +66,8 @@ impl Queues {
         self.broker.eventually("the integration has all messages", |_| {
             operator.get(&self.integration).ok()["status"]["lagMessages"] == payloads.len()
         });
+        let status = operator.get(&self.integration).ok()["status"].take();
+        assert!(status["lagMs"].as_u64().unwrap() < u64::from(DAY) * 1000, "{status}");
         for (connect, _) in Self::subscribers() {
             let mut client = Client::connect(&self.broker, &connect);
             assert!(client.session_present, "{}", connect.client_id());

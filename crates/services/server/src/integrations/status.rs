@@ -11,7 +11,7 @@ use sluice_integrations::{CrossedValues, Lag};
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
 use sluice_storage::{Incarnation, IntegrationProgress, IntegrationQueues, RetentionLimits};
-use sluice_telemetry::clock;
+use sluice_telemetry::{clock, running_time};
 
 use super::handover::Handover;
 use super::settings::IntegrationSettings;
@@ -293,12 +293,15 @@ impl SharedStatus {
         }
     }
 
-    /// The number of unsent messages, and the age of the oldest in milliseconds.
+    /// The number of unsent messages, and for how many milliseconds of running time the oldest has waited.
     fn lag(&self) -> (u64, u64) {
         let messages = self.lag_messages.load(Ordering::Relaxed);
         match self.oldest_ms.load(Ordering::Relaxed) {
             oldest_ms if oldest_ms == 0 || messages == 0 => (messages, 0),
-            oldest_ms => (messages, clock::wall_ms().saturating_sub(oldest_ms)),
+            oldest_ms => {
+                let since_ms = running_time::counted_since_ms(oldest_ms);
+                (messages, clock::steady_ms().saturating_sub(since_ms))
+            }
         }
     }
 
