@@ -59,7 +59,9 @@ fn repair_folder(args: &RepairArgs, folder: &Path, out: &mut dyn Write) -> Resul
         }
         out.flush()?;
         let has_losses = repair.has_losses();
-        if !repair.is_needed() {
+        if !repair.is_needed() && has_losses {
+            writeln!(out, "No repair is needed for a start, and none can undo this loss.")?;
+        } else if !repair.is_needed() {
             writeln!(out, "No repair is needed. Nothing was changed.")?;
         } else if args.dry_run {
             writeln!(out, "Nothing was changed. To repair, run the command without --dry-run.")?;
