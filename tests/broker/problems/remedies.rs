@@ -25,9 +25,12 @@ fn no_advice_names_a_command_that_repeats_messages() {
         "ctl access",
         "ctl accounts list",
         "ctl api-keys list",
+        "ctl clients empty-queue {id}",
         "ctl clients events",
+        "ctl clients remove ID",
         "ctl drops",
         "ctl integrations dead-letters NAME --send",
+        "ctl integrations delete NAME",
         "ctl providers test",
         "ctl reload",
         // The advice limits these to data that no client can have received, or that stops a node.

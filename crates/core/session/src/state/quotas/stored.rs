@@ -64,11 +64,15 @@ fn finding(tenant: &str, shortage: &Shortage, is_cluster: bool) -> Finding {
         (false, false) => ("messages for the largest will be refused", "the publishers"),
     };
     let (percent, queue) = (shortage.percent.min(100), &shortage.largest[0]);
+    let shared = match shortage.largest.len() {
+        1 => "",
+        _ => " A message for several queues keeps its room until it has left all of them.",
+    };
     Finding::new(
         ProblemKind::QueueNearlyFull,
         format!("queues use {percent} % of {space}; {effect}, beginning with {queue:?}"),
         format!("{affected} of the largest queues of {owner}"),
-        format!("{} Otherwise, {remedy}.", how_to_empty(queue)),
+        format!("{}{shared} Otherwise, {remedy}.", how_to_empty(queue)),
     )
     .about(subject)
     .critical_if(shortage.is_refusing())
