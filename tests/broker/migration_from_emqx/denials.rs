@@ -73,7 +73,8 @@ fn a_listener_stays_off_if_a_password_was_valid_only_with_its_users_certificate(
             );
             let report = dry_run(&config, &[("emqx_banned", &table([]))]);
             let is_off = needs_certificate && user_id == replaced;
-            assert_eq!(report.contains("listener.ssl.enabled: false"), is_off, "{report}");
+            let outcome = ImportOutcome::of(translate_config(&config).unwrap());
+            assert_eq!(outcome.value("listener.ssl.enabled") == "false", is_off, "{config}");
             let reason = format!("cannot apply mqtt.peer_cert_as_{replaced}");
             assert_eq!(stops(&report).contains(&reason), is_off, "{report}");
         }

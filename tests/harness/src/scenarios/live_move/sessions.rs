@@ -92,7 +92,8 @@ fn check_stored(node: &Broker, left_ms: u64) {
         ("emqx-old", "/subscriptions/0/topicFilter", json!("$share/old/jobs")),
         ("tbmq-old", "/subscriptions/0/topicFilter", json!("$share/first/jobs")),
         ("tbmq-options", "/sessionExpiryInterval", json!(3600)),
-        ("tbmq-offline", "/sessionEndTs", json!(left_ms + 86_400_000)),
+        ("tbmq-offline", "/disconnectedAt", json!(left_ms)),
+        ("tbmq-offline", "/sessionExpiryInterval", json!(86_400)),
         ("tbmq-offline", "/clientType", json!("DEVICE")),
         ("tbmq-backend", "/clientType", json!("APPLICATION")),
     ] {
