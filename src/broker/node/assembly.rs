@@ -16,7 +16,9 @@ use sluice_routing::{
 };
 use sluice_rules::RuleStore;
 use sluice_security::Security;
-use sluice_server::integrations::{Integrations, SourcePositions, UnlistedLetters};
+use sluice_server::integrations::{
+    Integrations, SourcePositions, StoredOldValues, UnlistedLetters,
+};
 use sluice_server::problems::{Silences, WebhookChoice};
 use sluice_session::{DelayedScheduler, Dependencies, Sessions};
 use sluice_storage::{
@@ -122,6 +124,7 @@ impl Node {
         let history = Arc::<History>::default();
         let unlisted_letters = Arc::<UnlistedLetters>::default();
         let source_positions = SourcePositions::new(Arc::clone(&history.restores));
+        let old_values = StoredOldValues::new(Arc::clone(&history.restores));
         let last_observers: Vec<Arc<dyn TableObserver>> = vec![
             Arc::clone(routing.subscriptions.shared()) as _,
             Arc::clone(&routing.delayed) as _,
@@ -131,6 +134,7 @@ impl Node {
             Arc::clone(&webhook) as _,
             Arc::clone(&history.restores) as _,
             Arc::clone(&source_positions) as _,
+            Arc::clone(&old_values) as _,
             Arc::new(RunningTimeObserver),
             schemas,
         ];
@@ -156,6 +160,7 @@ impl Node {
             Some(Arc::clone(&payloads)),
             unlisted_letters,
             source_positions,
+            old_values,
         )?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;

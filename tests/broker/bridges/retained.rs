@@ -332,6 +332,62 @@ fn a_crash_of_the_other_broker_brings_no_older_value_back_with_mqtt_3_1_1() {
     a_crash_of_the_other_broker_brings_no_older_value_back(4, QOS_1);
 }
 
+/// The bridge only receives `t/#`, so Mosquitto keeps the values to which it has returned.
+#[test]
+#[ignore = "needs mosquitto: use `tests/run`"]
+fn an_old_value_stays_old_after_a_restart_of_sluice() {
+    for version in [5, 4] {
+        let (mut site, port) = (Site::start(), free_port());
+        let folder = site.broker.folder().to_owned();
+        let (path, log) = (folder.display(), site.log_settings());
+        let settings = format!("persistence true\npersistence_location {path}/\n{log}");
+        let mut mosquitto = mosquitto_with(port, &settings);
+        let mut remote = mosquitto.connect(&Connect::v5("remote"));
+        let mut local = site.client("local");
+        remote.retain("t/door", "v1");
+        remote.retain("t/alarm", "v1");
+        let topics = json!([
+            {"pattern": "t/#", "direction": "in"}, {"pattern": "up/#", "direction": "out"},
+        ]);
+        site.bridge(port, json!({"mqttVersion": version, "topics": topics}));
+        // The bridge's acknowledgements precede this message, so the snapshot has an empty queue.
+        site.await_count("received", 2);
+        local.publish("up/ping", "1", 0);
+        site.await_count("sent", 1);
+        if version == 5 {
+            site.await_subscribed(FIRST_MARKER, 1);
+        }
+        mosquitto.save();
+        site.broker.eventually("Mosquitto has saved", |_| folder.join("mosquitto.db").exists());
+        remote.retain("t/door", "v2");
+        if version == 5 {
+            site.await_subscribed(SECOND_MARKER, 1);
+        }
+        remote.retain("t/alarm", "");
+        await_retained(&site, &mut local, "door=v2");
+
+        site.pause();
+        mosquitto.kill_and_restart();
+        let mut remote = mosquitto.connect(&Connect::v5("remote"));
+        // Mosquitto does not queue such a message, and replays it last.
+        remote.publish_with("t/crash", "1", RETAIN, &[]);
+        remote.ping();
+        site.resume();
+        await_retained(&site, &mut local, "crash=1 door=v2");
+
+        site.broker.stop();
+        remote.publish_with("t/restart", "1", RETAIN, &[]);
+        remote.ping();
+        site.broker.start_again();
+        let mut local = site.client("local");
+        await_retained(&site, &mut local, "crash=1 door=v2 restart=1");
+
+        remote.retain("t/door", "v1");
+        remote.retain("t/alarm", "v1");
+        await_retained(&site, &mut local, "alarm=v1 crash=1 door=v1 restart=1");
+    }
+}
+
 /// Nothing has gone back after a pause. After a restart without the session, nothing shows it.
 #[test]
 #[ignore = "needs mosquitto: use `tests/run`"]

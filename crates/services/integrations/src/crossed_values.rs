@@ -7,25 +7,28 @@ use parking_lot::Mutex;
 use sluice_mqtt::QoS;
 use tokio::sync::Notify;
 
+use crate::OldValues;
+
 /// Further topics are not remembered.
 const MAX_TOPICS: usize = 100_000;
 /// The size of a generation. The older one is forgotten when the newer one is full.
 const MAX_REPLACED: usize = 100_000;
 
-/// The retained values that have crossed a bridge, under the other broker's topics. They are not
-/// stored: after a restore, they would make that broker's newer values look old.
+/// The retained values that have crossed a bridge, under the other broker's topics. Only the
+/// [`OldValues`] are stored.
 #[derive(Debug, Default)]
 pub struct CrossedValues {
     hasher: RandomState,
     hashes: Mutex<Hashes>,
     has_replaced: Notify,
+    old_has_changed: Notify,
 }
 
 /// The hash of a value includes its topic.
 #[derive(Debug, Default)]
 struct Hashes {
-    /// Which of the bridge's addresses has had these values.
-    address: usize,
+    /// Its address has also had all other values.
+    old: OldValues,
     /// The last value for each topic.
     last: HashMap<u64, u64>,
     /// Earlier values, in two generations, with the marker at the time of their replacement.
@@ -49,14 +52,30 @@ enum RemoteState {
 }
 
 impl CrossedValues {
+    pub fn new(old: OldValues) -> Self {
+        Self { hashes: Mutex::new(Hashes { old, ..Hashes::default() }), ..Self::default() }
+    }
+
+    pub fn old(&self) -> OldValues {
+        self.hashes.lock().old.clone()
+    }
+
+    /// Returns at once if [`Self::old`] may have changed since the last call.
+    pub async fn wait_for_change_of_old(&self) {
+        self.old_has_changed.notified().await;
+    }
+
     fn keys(&self, topic: &str, payload: &[u8]) -> (u64, u64) {
         (self.hasher.hash_one(topic), self.hasher.hash_one((topic, payload)))
     }
 
     /// Records a value or a deletion. Returns whether it was the topic's last one already.
     pub(crate) fn record(&self, topic: &str, payload: &[u8]) -> bool {
-        let (topic, value) = self.keys(topic, payload);
+        let (name, (topic, value)) = (topic, self.keys(topic, payload));
         let mut hashes = self.hashes.lock();
+        if hashes.old.remove(name) {
+            self.old_has_changed.notify_one();
+        }
         if hashes.last.len() == MAX_TOPICS && !hashes.last.contains_key(&topic) {
             return false;
         }
@@ -80,23 +99,26 @@ impl CrossedValues {
     /// Whether the other broker replays this value because it has lost the one that replaced it.
     /// The value then stays old until the topic gets another message.
     pub(crate) fn detect_old(&self, topic: &str, payload: &[u8], qos: QoS) -> bool {
-        let (topic, value) = self.keys(topic, payload);
+        let (name, (topic, value)) = (topic, self.keys(topic, payload));
         let mut hashes = self.hashes.lock();
-        if hashes.last.get(&topic).is_none_or(|last| *last == value) {
+        let is_revived =
+            hashes.revived.get(&topic) == Some(&value) || hashes.old.contains(name, payload);
+        if !is_revived && hashes.last.get(&topic).is_none_or(|last| *last == value) {
             return false;
         }
         let replaced_at = hashes.replaced.get(&value).or(hashes.replaced_earlier.get(&value));
-        let is_revived = hashes.revived.get(&topic) == Some(&value);
         let is_old = match hashes.remote {
             RemoteState::ReturnedTo(marker) => {
                 is_revived || replaced_at.is_some_and(|at| *at >= marker)
             }
             RemoteState::Current => is_revived,
             // If a client had set this value again, the session's queue would have brought it.
-            RemoteState::Unknown => replaced_at.is_some() && qos != QoS::AtMostOnce,
+            RemoteState::Unknown => (is_revived || replaced_at.is_some()) && qos != QoS::AtMostOnce,
         };
         if is_old {
             hashes.revived.insert(topic, value);
+            hashes.old.insert(name, payload);
+            self.old_has_changed.notify_one();
         }
         is_old
     }
@@ -135,16 +157,20 @@ impl CrossedValues {
         hashes.replaced = HashMap::new();
         hashes.replaced_earlier = HashMap::new();
         hashes.revived = HashMap::new();
+        hashes.old.clear();
+        self.old_has_changed.notify_one();
     }
 
     pub(crate) fn forget_all(&self) {
+        self.forget_replaced();
         let mut hashes = self.hashes.lock();
-        *hashes = Hashes { address: hashes.address, marker: hashes.marker, ..Hashes::default() };
+        let old = std::mem::take(&mut hashes.old);
+        *hashes = Hashes { old, marker: hashes.marker, ..Hashes::default() };
     }
 
     /// Another address may lead to another broker.
     pub(crate) fn set_address(&self, address: usize) {
-        let previous = std::mem::replace(&mut self.hashes.lock().address, address);
+        let previous = std::mem::replace(&mut self.hashes.lock().old.address, address);
         if previous != address {
             self.forget_all();
         }
@@ -172,6 +198,26 @@ mod tests {
         assert_eq!(replaced(), [true, true, false]);
         values.set_address(1);
         assert_eq!(replaced(), [false; 3]);
+    }
+
+    #[test]
+    fn a_stored_value_is_old_until_a_message_or_a_gap() {
+        let mut old = OldValues::default();
+        old.insert("t", b"on");
+        let ends: [fn(&CrossedValues); 4] = [
+            |values| assert!(!values.record("t", b"on")),
+            |values| values.set_address(1),
+            CrossedValues::forget_replaced,
+            CrossedValues::forget_all,
+        ];
+        for end in ends {
+            let values = CrossedValues::new(old.clone());
+            assert!(values.detect_old("t", b"on", QoS::AtLeastOnce));
+            assert!(!values.detect_old("t", b"off", QoS::AtLeastOnce));
+            end(&values);
+            assert!(!values.detect_old("t", b"on", QoS::AtLeastOnce));
+            assert!(values.old().is_empty());
+        }
     }
 
     #[test]

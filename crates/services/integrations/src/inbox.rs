@@ -39,7 +39,7 @@ pub trait Inbox: Send + Sync {
     /// The topics that match the filter and have a retained message.
     fn retained_topics<'a>(&'a self, filter: &'a str) -> TopicPages<'a>;
 
-    /// They outlast a pause, but not a change of the target's settings or a move to another node.
+    /// They outlast a pause. Only the old ones outlast new settings, a restart or a move.
     fn crossed_values(&self) -> Arc<CrossedValues>;
 }
 

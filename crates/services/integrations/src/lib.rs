@@ -32,6 +32,7 @@ mod json;
 mod kafka;
 mod message;
 mod mqtt;
+mod old_values;
 mod outcome;
 mod output;
 #[cfg(feature = "postgresql")]
@@ -67,6 +68,7 @@ pub use inbox::{Inbox, LocalPublisher, Published, RetainedMessage, StoreFuture, 
 pub use json::parse as parse_json;
 pub use message::{Decoder, JsonNames, Message, MessageId, ReceivedMessage};
 pub use mqtt::{bridged_filters, receive_filters};
+pub use old_values::OldValues;
 pub use outcome::{BoxFuture, FieldError, Outcome, TRIGGER_FAILED, TemporaryError};
 pub use target::{ExclusiveResource, IsStopped, Target, TargetRestrictions};
 

@@ -17,6 +17,7 @@ use super::condition_change::describe_discards;
 use super::dead_letters::DeadLetters;
 use super::error::{IntegrationError, invalid};
 use super::example::Example;
+use super::old_values::StoredOldValues;
 use super::settings::IntegrationSettings;
 use super::source_positions::SourcePositions;
 use super::store::{Integration, Store};
@@ -51,6 +52,7 @@ impl Integrations {
         payloads: Option<Arc<Payloads>>,
         unlisted: Arc<UnlistedLetters>,
         positions: Arc<SourcePositions>,
+        old_values: Arc<StoredOldValues>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load_with(
             tables,
@@ -69,6 +71,7 @@ impl Integrations {
             Arc::clone(&store),
             Arc::clone(&targets),
             positions,
+            old_values,
         ));
         let dead_letters =
             DeadLetters::new(Arc::clone(&sessions), Arc::clone(&store), Arc::clone(&targets));
@@ -345,6 +348,7 @@ pub(super) mod tests {
             Default::default(),
             tables,
             None,
+            Arc::default(),
             Arc::default(),
             Arc::default(),
         );

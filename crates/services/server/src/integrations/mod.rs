@@ -13,7 +13,7 @@
 //! node, and follows the changes in the store. Administrators make these changes through `manage`,
 //! after `validation`, and resend messages through `dead_letters`.
 //! A `source` needs no worker, because its messages wait in the other system. After a restore, it
-//! returns to its `source_positions`.
+//! returns to its `source_positions`. A bridge stores the `old_values` of the other broker.
 //!
 //! # Tasks
 //!
@@ -34,6 +34,7 @@ mod letter;
 mod local_publisher;
 mod manage;
 mod offline;
+mod old_values;
 mod public_errors;
 mod settings;
 mod source;
@@ -59,6 +60,7 @@ pub use self::example::Example;
 pub use self::letter::DeadLetter;
 pub use self::manage::Integrations;
 pub use self::offline::{OfflineIntegrations, PreparedIntegration};
+pub use self::old_values::StoredOldValues;
 pub use self::public_errors::{public_error, public_reason};
 pub use self::source_positions::SourcePositions;
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};

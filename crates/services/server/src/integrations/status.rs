@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_integrations::{CrossedValues, Lag};
+use sluice_integrations::{CrossedValues, Lag, OldValues};
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
 use sluice_storage::{Incarnation, IntegrationProgress, IntegrationQueues, RetentionLimits};
@@ -219,10 +219,10 @@ impl SharedStatus {
     }
 
     /// With other settings, a bridge can have missed messages, or must publish them differently.
-    pub(super) fn set_target_settings(&self, settings: &Value) {
+    pub(super) fn set_target_settings(&self, settings: &Value, stored: OldValues) {
         let mut crossed = self.crossed_values.lock();
         if crossed.0 != *settings {
-            *crossed = (settings.clone(), Arc::default());
+            *crossed = (settings.clone(), Arc::new(CrossedValues::new(stored)));
         }
     }
 

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::{IntegrationError, RESTART_DELAY};
 use super::inbox::SessionInbox;
+use super::old_values::StoredOldValues;
 use super::settings::IntegrationSettings;
 use super::source::Source;
 use super::source_positions::SourcePositions;
@@ -45,6 +46,7 @@ pub struct Supervisor {
     store: Arc<Store>,
     targets: Arc<Targets>,
     positions: Arc<SourcePositions>,
+    old_values: Arc<StoredOldValues>,
     /// The status of each integration that runs on this node.
     statuses: Mutex<HashMap<String, Arc<SharedStatus>>>,
 }
@@ -118,8 +120,17 @@ impl Supervisor {
         store: Arc<Store>,
         targets: Arc<Targets>,
         positions: Arc<SourcePositions>,
+        old_values: Arc<StoredOldValues>,
     ) -> Self {
-        Self { sessions, publisher, store, targets, positions, statuses: Mutex::default() }
+        Self {
+            sessions,
+            publisher,
+            store,
+            targets,
+            positions,
+            old_values,
+            statuses: Mutex::default(),
+        }
     }
 
     /// Runs the integrations of this node until `stop` is cancelled.
@@ -164,14 +175,17 @@ impl Supervisor {
         }
     }
 
-    /// Deletes the dead letters and positions of deleted integrations. A deleted integration can
-    /// still store them until its worker has stopped.
+    /// Deletes the dead letters, positions and old values of deleted integrations. These can
+    /// still store them until their workers have stopped.
     async fn delete_orphaned_rows(&self) {
         if let Err(error) = self.store.delete_orphans().await {
             tracing::warn!(%error, "cannot delete dead letters; will retry at the next start");
         }
         if let Err(error) = self.positions.delete_orphans(&self.store).await {
             tracing::warn!(%error, "cannot delete a source's positions; will retry at the next start");
+        }
+        if let Err(error) = self.old_values.delete_orphans(&self.store).await {
+            tracing::warn!(%error, "cannot delete a bridge's old values; will retry at the next start");
         }
     }
 
@@ -298,7 +312,9 @@ impl Supervisor {
         }
         let target = self.targets.open(integration)?;
         target.recover().await;
-        status.set_target_settings(&integration.configuration["clientConfiguration"]);
+        let old_values = self.old_values.load(integration);
+        status.set_target_settings(&integration.configuration["clientConfiguration"], old_values);
+        let values = status.crossed_values();
         let payloads = self.targets.payloads_for(integration);
         let inbox = SessionInbox::new(
             &self.publisher,
@@ -325,13 +341,16 @@ impl Supervisor {
         let max_bytes = self.sessions.buffer_bytes();
         let worker =
             Worker::new(sender, settings.clone(), queues, queue.clone(), position, max_bytes);
-        tokio::select! {
+        let outcome = tokio::select! {
             failed = self.retention_loop(id, &queue, &settings, status, LagSource::Worker) => {
                 failed
             }
-            ended = worker.run() => Ok(ended?),
+            ended = worker.run() => ended.map_err(IntegrationError::from),
             never = inbox.run(&*target, &integration.removed_receive_filters) => match never {},
-        }
+            never = self.old_values.keep(&self.store, integration, &values) => match never {},
+        };
+        self.old_values.save(&self.store, integration, &values).await;
+        outcome
     }
 
     async fn run_source(

@@ -21,6 +21,7 @@ fn load(node: &Node) -> Arc<Integrations> {
         None,
         Arc::default(),
         Arc::default(),
+        Arc::default(),
     )
     .expect("the table is empty")
 }
