@@ -1,9 +1,9 @@
 //! The part of a bridge's [`CrossedValues`](crate::CrossedValues) that outlasts the process.
 
 use std::collections::BTreeMap;
-use std::hash::Hasher;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64 as hash;
 
 /// Further topics are not stored. This many fit into one row.
 const MAX_TOPICS: usize = 10_000;
@@ -42,11 +42,4 @@ impl OldValues {
     pub(crate) fn clear(&mut self) {
         self.payloads.clear();
     }
-}
-
-#[expect(deprecated, reason = "the algorithm of its successor may change with each Rust release")]
-fn hash(bytes: &[u8]) -> u64 {
-    let mut hasher = std::hash::SipHasher::new();
-    hasher.write(bytes);
-    hasher.finish()
 }
