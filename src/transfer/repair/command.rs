@@ -134,7 +134,8 @@ async fn save(
     settings.control.is_repair = true;
 
     let mut tables = kafka.read_tables()?;
-    tables.state = Some(state_to_replay(logs, tables.state, layout).await?);
+    let has_tables = tables.is_torn || !tables.rows.is_empty();
+    tables.state = Some(state_to_replay(logs, tables.state, layout, has_tables).await?);
     let redis = Redis::start(config.storage.redis.clone());
     // Redis only adds payloads that are damaged in Kafka.
     redis.connect_to_masters().await.ok();

@@ -26,16 +26,21 @@ pub fn check_state(value: &Bytes) -> Result<(), StorageError> {
 }
 
 /// Adds the runs whose `Join` is in a gap, because none of their records would count. `layout`
-/// applies only if no saved state is readable.
+/// applies only if no saved state is readable. `has_tables` says that tables were saved, or may have
+/// been. Otherwise the cluster is new, and a whole control log is all that it needs.
 pub async fn state_to_replay(
     logs: &dyn Logs,
     saved: Option<Bytes>,
     layout: Layout,
+    has_tables: bool,
 ) -> Result<Bytes, StorageError> {
     let bounds = logs.bounds(LogId::CONTROL).await?;
     let mut has_gap = saved.is_none();
     let mut saved = match saved {
         Some(saved) => SavedState::decode(&saved)?,
+        None if !has_tables && bounds.first == RecordNumber::FIRST => {
+            SavedState::new(ClusterState::new(LogIncarnation::NONE, layout, LogOffset::ZERO))
+        }
         None => SavedState::new(unknown_state(layout, bounds.first)),
     };
     let (mut replayed, start) = (saved.cluster.clone(), saved.cluster.position());
