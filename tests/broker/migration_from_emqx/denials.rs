@@ -55,10 +55,11 @@ fn a_token_cannot_evade_a_denial_with_a_name_that_emqx_replaced() {
 #[test]
 fn a_listener_stays_off_if_a_password_was_valid_only_with_its_users_certificate() {
     let required = "ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}";
-    for (listener, needs_certificate) in [
-        (required, true),
-        ("proxy_protocol = true", true),
-        ("ssl_options.verify = verify_peer", false),
+    for (kind, listener, needs_certificate) in [
+        ("ssl", required, true),
+        ("ssl", "ssl_options.verify = verify_peer", false),
+        ("tcp", "proxy_protocol = true", true),
+        ("tcp", "bind = 1883", false),
     ] {
         for (user_id, replaced) in [
             ("username", "username"),
@@ -69,12 +70,13 @@ fn a_listener_stays_off_if_a_password_was_valid_only_with_its_users_certificate(
             let config = format!(
                 "authentication = [{{mechanism = password_based, backend = built_in_database
                    user_id_type = {user_id}}}]
-                 mqtt.peer_cert_as_{replaced} = cn, listeners.ssl.default {{ {listener} }}"
+                 mqtt.peer_cert_as_{replaced} = cn, listeners.{kind}.default {{ {listener} }}"
             );
             let report = dry_run(&config, &[("emqx_banned", &table([]))]);
             let is_off = needs_certificate && user_id == replaced;
-            let outcome = ImportOutcome::of(translate_config(&config).unwrap());
-            assert_eq!(outcome.value("listener.ssl.enabled") == "false", is_off, "{config}");
+            // The TLS listener also lacks its files.
+            let is_tcp_off = report.contains("listener.tcp.enabled: false");
+            assert_eq!(is_tcp_off, is_off && kind == "tcp", "{report}");
             let reason = format!("cannot apply mqtt.peer_cert_as_{replaced}");
             assert_eq!(stops(&report).contains(&reason), is_off, "{report}");
         }
