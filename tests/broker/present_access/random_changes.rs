@@ -312,7 +312,12 @@ fn run(seed: u64, steps: usize) {
                 && before.1 != name
                 && !name.ends_with(id)
             {
-                assert_eq!((&now, &access), (&*before, &before.0), "{id} did not use it");
+                // Without a provider, a user name must still be known, because there are tenants.
+                let is_named = |it: &(_, _, &str, _)| it.0 == name && Some(it.2) == device.user;
+                let was_admitted_by_it = before.1.is_null() && SLOTS.iter().any(is_named);
+                if !(was_admitted_by_it && now.0.is_none()) {
+                    assert_eq!((&now, &access), (&*before, &before.0), "{id} did not use it");
+                }
             }
             if access.is_none() {
                 *client = kept.log_in(&ca, device);
@@ -349,6 +354,10 @@ mod long {
     #[test]
     #[ignore = "slow: use `tests/run broker-long`"]
     fn many_seeds() {
-        (3..15).for_each(|seed| super::run(seed, 100));
+        std::thread::scope(|scope| {
+            for first in [3, 7, 11] {
+                scope.spawn(move || (first..first + 4).for_each(|seed| super::run(seed, 100)));
+            }
+        });
     }
 }
