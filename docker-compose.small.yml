@@ -1,4 +1,4 @@
-# The cluster of docker-compose.yml for a small machine, with one Kafka broker and fewer partitions:
+# The cluster of docker-compose.yml for a small machine, with one Kafka broker:
 #
 #   docker compose -f docker-compose.small.yml up --build
 #
@@ -11,8 +11,6 @@ services:
     extends: { file: docker-compose.yml, service: sluice }
     environment:
       TB_KAFKA_SERVERS: kafka:9092
-      TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-4}"
-      TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-4}"
       # Partition leaders never change, so the nodes need not poll for new ones.
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: ""
       MQTT_PROXY_TRUSTED_NETWORKS: &balancer "${SUBNET_PREFIX:-10.188.4}.2"

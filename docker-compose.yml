@@ -86,8 +86,10 @@ services:
       TB_KAFKA_SERVERS: kafka-1:9092,kafka-2:9092,kafka-3:9092
       # By default, a consumer looks for a new partition leader only once a second.
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
-      TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-auto}"
-      TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-auto}"
+      # Kafka syncs each partition separately, so more of them cost CPU time and latency. Four suit
+      # up to four nodes. A cluster that has other numbers needs `auto`.
+      TB_KAFKA_PUBLISH_PARTITIONS: "${TB_KAFKA_PUBLISH_PARTITIONS:-4}"
+      TB_KAFKA_QUEUE_PARTITIONS: "${TB_KAFKA_QUEUE_PARTITIONS:-4}"
       REDIS_HOST: redis
       # The balancer sends the address of each client in a PROXY header. No other host may do that.
       MQTT_PROXY_PROTOCOL_ENABLED: "true"
