@@ -148,7 +148,7 @@ fn check_partitions(
     Err(BoxError::from(format!(
         "the cluster has {} publish and {} queue partitions, but TB_KAFKA_PUBLISH_PARTITIONS and \
          TB_KAFKA_QUEUE_PARTITIONS ask for {publish} and {queue}: to change them, {advice} \
-         (docs/upgrades.md)",
+         (docs/upgrades.md); to keep them, set both to auto",
         actual.publish, actual.queue,
     )))
 }
